@@ -37,7 +37,7 @@ use self::permissions::Caller;
 use self::refusals::control_refusal;
 use self::stream_ids::StreamIds;
 use crate::log::admission::Admission;
-use crate::log::appender::{AppenderHandle, EntryClass};
+use crate::log::appender::{AppenderHandle, EntryClass, class_and_level};
 use crate::log::raft::Consensus;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
@@ -224,7 +224,7 @@ impl Member {
         slot: Option<OwnedSemaphorePermit>,
     ) -> Result<ControlOutcome, Refusal> {
         let usage = self.usage();
-        if usage.refuses_appends() && EntryClass::of(&command) == EntryClass::AddsData {
+        if usage.refuses_appends() && class_and_level(&command).0 == EntryClass::AddsData {
             return Err(self.wal_full(usage));
         }
         if let Some(tenant) = self.view.read(|state, _| state.growth_tenant(&command)) {

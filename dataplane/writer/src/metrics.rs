@@ -146,7 +146,7 @@ macro_rules! metrics {
 }
 
 metrics! {
-    appends: Counter = "appends", "Number of appends written. Stable";
+    appends: Counter = "appends", "Number of appends written. Those that a pusher has merged count once. Stable";
     appended_records: Counter = "appended_records", "Number of records written. Stable";
     appended_bytes: Counter = "appended" in Bytes, "Encoded size of the records written. Stable";
     duplicates: Counter = "append_duplicates",

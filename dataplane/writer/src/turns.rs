@@ -56,34 +56,27 @@ impl Turns {
 
     /// Works like [`Self::take`] for a step over this many items. The largest steps take all turns,
     /// and so occupy one thread.
-    pub(crate) async fn take_for(&self, items: usize) -> OwnedSemaphorePermit {
-        let count = self.count_for(items);
-        let turn = self.semaphore().acquire_many_owned(count).await;
-        // Without this, each call would find the turns free, and none would ever wait.
-        yield_now().await;
-        turn.expect("the semaphore is never closed")
-    }
-
-    fn count_for(&self, items: usize) -> u32 {
+    pub(crate) fn take_for(
+        &self,
+        items: usize,
+    ) -> impl Future<Output = OwnedSemaphorePermit> + use<> {
         let count = items.div_ceil(ITEMS_PER_TURN).clamp(1, self.count);
-        u32::try_from(count).expect("there are few turns")
+        let count = u32::try_from(count).expect("there are few turns");
+        let turns = self.semaphore();
+        async move {
+            let turn = turns.acquire_many_owned(count).await;
+            // Without this, each call would find the turns free, and none would ever wait.
+            yield_now().await;
+            turn.expect("the semaphore is never closed")
+        }
     }
 
-    /// Waits until a turn has come and gone. A session may call this although its client can stall
-    /// it, because the turn is freed even if the future is not polled again.
-    pub(crate) async fn pass(&self) {
-        self.pass_for(1).await;
-    }
-
-    /// Works like [`Self::pass`] for a step over this many items.
+    /// Waits until the turn for this many items has come and gone. A session may call this although its
+    /// client can stall it, because the turn is freed even if the future is not polled again.
     #[expect(clippy::disallowed_methods, reason = "the future owns the task")]
     pub(crate) async fn pass_for(&self, items: usize) {
-        let count = self.count_for(items);
-        let turns = self.semaphore();
-        let task = tokio::spawn(async move {
-            let _turn = turns.acquire_many_owned(count).await;
-            yield_now().await;
-        });
+        let turn = self.take_for(items);
+        let task = tokio::spawn(async move { drop(turn.await) });
         // The task fails only if the runtime is shutting down.
         drop(AbortOnDropHandle::new(task).await);
     }
@@ -194,10 +187,10 @@ mod tests {
         let turns = Turns::new(Threads::Inline, 1);
         let wait = Duration::from_secs(1);
         let turn = turns.take().await;
-        let mut stalled = Box::pin(turns.pass());
+        let mut stalled = Box::pin(turns.pass_for(1));
         timeout(wait, &mut stalled).await.unwrap_err();
         drop(turn);
-        timeout(wait, turns.pass()).await.unwrap();
+        timeout(wait, turns.pass_for(1)).await.unwrap();
     }
 
     #[tokio::test]

@@ -3,7 +3,13 @@
 //! A chunk is read with one request, or with two if the reader starts far from the head. Frames are
 //! verified and decrypted concurrently on blocking threads, and are returned in order.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    fmt,
+    ops::Range,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::{Buf, Bytes, BytesMut};
 use pyramid_protocol::pb::stored::v1 as stored;
@@ -33,6 +39,10 @@ pub const FRAMES_AHEAD_MAX: usize = 4;
 
 /// The maximum number of bytes to read and discard in order to avoid a second request.
 const SKIP_LEN_MAX: u64 = 1 << 20;
+
+/// How often in a row a stored chunk must seem missing or damaged before that is reported. A response
+/// may be wrong although the object is intact, and the report ends a client's read or an export.
+const STORED_READS_MAX: u32 = 8;
 
 /// The position in a chunk at which reading starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,8 +84,11 @@ pub struct ChunkReader {
     frames: mpsc::Receiver<Result<JoinHandle<FrameResult>, ReadError>>,
     /// The frame that `next` is waiting for. Storing it here makes `next` cancel safe.
     current: Option<JoinHandle<FrameResult>>,
+    /// The start of the batches that have not been returned yet.
     start: StartPosition,
-    object: String,
+    source: Arc<ChunkSource>,
+    /// The number of reads that have found the chunk missing or damaged at `start`.
+    failed_reads: u32,
     /// The download task, which is aborted when the reader is dropped.
     _task: JoinSet<()>,
 }
@@ -103,6 +116,7 @@ enum ChunkSource {
     Url {
         fetcher: Fetcher,
         location: pb::ChunkLocation,
+        prefetched: Weak<Vec<u8>>,
     },
     Store {
         store: Arc<dyn ObjectStore>,
@@ -115,21 +129,41 @@ enum ChunkSource {
     },
 }
 
+/// Leaves out the keys and the signature of a URL.
+impl fmt::Debug for ChunkSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.object())
+    }
+}
+
 impl ChunkReader {
     /// Starts reading the chunk at a location received from a Writer. Requires a tokio runtime.
     #[must_use]
     pub fn located(fetcher: &Fetcher, location: pb::ChunkLocation, start: StartPosition) -> Self {
-        Self::spawn(
-            ChunkSource::Url {
-                fetcher: fetcher.clone(),
-                location,
-            },
-            start,
-        )
+        Self::prefetched(fetcher, location, Weak::new(), start)
+    }
+
+    /// Works like [`Self::located`], but reads from a copy of the `object`. Its owner may drop it at
+    /// any time, and the rest is then fetched from the location.
+    #[must_use]
+    pub fn prefetched(
+        fetcher: &Fetcher,
+        location: pb::ChunkLocation,
+        object: Weak<Vec<u8>>,
+        start: StartPosition,
+    ) -> Self {
+        let source = ChunkSource::Url {
+            fetcher: fetcher.clone(),
+            location,
+            prefetched: object,
+        };
+        Self::spawn(Arc::new(source), start, 0)
     }
 
     /// Starts reading a chunk directly from the store. The Writer uses this to serve readers that
     /// cannot access the object store. Requires a tokio runtime.
+    ///
+    /// Such a read has no fallback, so it is repeated if the chunk seems missing or damaged.
     #[must_use]
     pub fn stored(
         store: Arc<dyn ObjectStore>,
@@ -152,16 +186,16 @@ impl ChunkReader {
             threads,
             turns,
         };
-        Self::spawn(source, start)
+        Self::spawn(Arc::new(source), start, 0)
     }
 
-    fn spawn(source: ChunkSource, start: StartPosition) -> Self {
-        let object = source.object();
+    fn spawn(source: Arc<ChunkSource>, start: StartPosition, failed_reads: u32) -> Self {
         // Two frames are outside the queue: one in the blocked task and one in `current`.
         let (sender, frames) = mpsc::channel(FRAMES_AHEAD_MAX - 2);
         let mut task = JoinSet::new();
+        let shared = Arc::clone(&source);
         task.spawn(async move {
-            if let Err(error) = read(&source, start, &sender).await {
+            if let Err(error) = read(&shared, start, &sender).await {
                 // The send fails only if the reader was dropped.
                 let _ignored = sender.send(Err(error)).await;
             }
@@ -170,7 +204,8 @@ impl ChunkReader {
             frames,
             current: None,
             start,
-            object,
+            source,
+            failed_reads,
             _task: task,
         }
     }
@@ -183,6 +218,22 @@ impl ChunkReader {
     ///
     /// Fails if the chunk is damaged or the request to the object store fails.
     pub async fn next(&mut self) -> Result<Option<Vec<Batch>>, ReadError> {
+        let is_stored = matches!(*self.source, ChunkSource::Store { .. });
+        loop {
+            let reads = self.failed_reads + 1;
+            match self.next_frame().await {
+                Err(error) if is_stored && error.is_loss() && reads < STORED_READS_MAX => {
+                    if reads == 1 && matches!(error, ReadError::Damaged(_)) {
+                        tracing::warn!(%error, "a chunk failed verification, retrying");
+                    }
+                    *self = Self::spawn(Arc::clone(&self.source), self.start, reads);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn next_frame(&mut self) -> Result<Option<Vec<Batch>>, ReadError> {
         loop {
             let current = match &mut self.current {
                 Some(current) => current,
@@ -196,7 +247,7 @@ impl ChunkReader {
             // A join error means that the decoder panicked, which it never should.
             let opened = current
                 .await
-                .unwrap_or_else(|_| Err(DamagedError::new(&self.object).into()));
+                .unwrap_or_else(|_| Err(self.source.damaged_error()));
             self.current = None;
             let mut batches = opened.inspect_err(|_| {
                 self.frames.close();
@@ -210,7 +261,9 @@ impl ChunkReader {
                     batches.retain(|batch| batch.append_time_ms >= time_ms);
                 }
             }
-            if !batches.is_empty() {
+            if let Some(last) = batches.last() {
+                self.start = StartPosition::Offset(last.next_offset());
+                self.failed_reads = 0;
                 return Ok(Some(batches));
             }
         }
@@ -224,11 +277,12 @@ async fn read(
     frames: &mpsc::Sender<Result<JoinHandle<FrameResult>, ReadError>>,
 ) -> Result<(), ReadError> {
     let head_len = source.head_len()?;
-    let mut body = BufferedBody::new(source.body(0..source.total_len()).await?);
-    let head = body
-        .take(head_len)
-        .await?
-        .ok_or_else(|| source.damaged_error())?;
+    let mut bytes = ChunkBytes {
+        source,
+        body: None,
+        position: 0,
+    };
+    let head = bytes.read(0..head_len).await?;
     let chunk = Arc::new(source.open(&head)?);
 
     let first = match start {
@@ -237,26 +291,11 @@ async fn read(
         StartPosition::Time(time_ms) => chunk.frame_of_time(time_ms),
     };
     let Some(first) = first else { return Ok(()) };
-    let position = chunk
-        .frame_range(first)
-        .ok_or_else(|| source.damaged_error())?
-        .start;
-    let skip_len = position - head_len;
-    if skip_len > SKIP_LEN_MAX {
-        body = BufferedBody::new(source.body(position..source.total_len()).await?);
-    } else {
-        body.take(skip_len)
-            .await?
-            .ok_or_else(|| source.damaged_error())?;
-    }
-
     for frame in first..chunk.frame_count() {
         let range = chunk
             .frame_range(frame)
             .ok_or_else(|| source.damaged_error())?;
-        let Some(ciphertext) = body.take(range.end - range.start).await? else {
-            return Err(source.damaged_error());
-        };
+        let ciphertext = bytes.read(range).await?;
         // Reserve a slot before spawning the task, to bound the number of frames in memory.
         let Ok(slot) = frames.reserve().await else {
             return Ok(());
@@ -309,7 +348,9 @@ impl ChunkSource {
 
     async fn body(&self, range: Range<u64>) -> Result<Body, ReadError> {
         match self {
-            Self::Url { fetcher, location } => fetcher
+            Self::Url {
+                fetcher, location, ..
+            } => fetcher
                 .open(&location.url, range)
                 .await
                 .map_err(ReadError::Store),
@@ -357,6 +398,40 @@ impl ChunkSource {
             object: self.object(),
         }
         .into()
+    }
+}
+
+/// Reads ascending ranges of a chunk.
+struct ChunkBytes<'a> {
+    source: &'a ChunkSource,
+    body: Option<BufferedBody>,
+    /// The position of `body` in the chunk.
+    position: u64,
+}
+
+impl ChunkBytes<'_> {
+    async fn read(&mut self, range: Range<u64>) -> Result<Bytes, ReadError> {
+        let source = self.source;
+        let damaged = || source.damaged_error();
+        if let ChunkSource::Url { prefetched, .. } = source
+            && let Some(object) = prefetched.upgrade()
+        {
+            let index = |position: u64| usize::try_from(position).unwrap_or(usize::MAX);
+            let bytes = object.get(index(range.start)..index(range.end));
+            return bytes.map(Bytes::copy_from_slice).ok_or_else(damaged);
+        }
+        let skip_len = range.start - self.position;
+        let mut body = match self.body.take().filter(|_| skip_len <= SKIP_LEN_MAX) {
+            Some(mut body) => {
+                body.take(skip_len).await?.ok_or_else(damaged)?;
+                body
+            }
+            None => BufferedBody::new(source.body(range.start..source.total_len()).await?),
+        };
+        let bytes = body.take(range.end - range.start).await?;
+        self.body = Some(body);
+        self.position = range.end;
+        bytes.ok_or_else(damaged)
     }
 }
 
@@ -608,6 +683,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn read_continues_after_its_prefetched_copy_is_dropped() {
+        let stored = StoredChunk::new(MemoryStore::new()).await;
+        let fetcher = Fetcher::new().with_memory(stored.store.clone());
+        let calls = stored.store.calls();
+        let object = Arc::new(stored.encrypted.bytes().to_vec());
+        let copy = Arc::downgrade(&object);
+        let mut reader =
+            ChunkReader::prefetched(&fetcher, stored.location.clone(), copy, CHUNK_START);
+        let mut batches = reader.next().await.unwrap().unwrap();
+        assert_eq!(stored.store.calls(), calls);
+        drop(object);
+        batches.extend(read_all(reader).await.unwrap());
+        assert_eq!(batches, stored.batches);
+        assert!(stored.store.calls() > calls);
+    }
+
+    #[tokio::test]
     async fn next_is_cancel_safe() {
         let stored = StoredChunk::new(MemoryStore::new()).await;
         let mut reader = stored.located(CHUNK_START);
@@ -704,6 +796,31 @@ mod tests {
             Err(ReadError::Store(Error::Refused { .. }))
         ));
         assert_eq!(stored.store.faults_injected(), 2);
+    }
+
+    #[tokio::test]
+    async fn stored_chunk_is_lost_only_if_all_reads_fail() {
+        let stored = StoredChunk::new(MemoryStore::new()).await;
+        let fail = |fault: &Fault, count: u32| {
+            for _ in 0..count {
+                stored.store.fail_next(StoreOperation::Get, fault.clone());
+            }
+        };
+        for fault in [
+            Fault::NotFound,
+            Fault::FlipBit { bit: 0 },
+            Fault::TruncateBody { len: 0 },
+        ] {
+            fail(&fault, STORED_READS_MAX);
+            let error = read_all(stored.stored(CHUNK_START)).await.unwrap_err();
+            assert!(error.is_loss(), "{fault:?}: {error}");
+
+            fail(&fault, STORED_READS_MAX - 1);
+            // The last read fails too, but only after it has returned some frames.
+            fail(&Fault::FlipBit { bit: 12 << 20 }, 1);
+            let batches = read_all(stored.stored(CHUNK_START)).await.unwrap();
+            assert_eq!(batches, stored.batches, "{fault:?}");
+        }
     }
 
     /// This test covers invariant I8 of `docs/internals/security.md`.

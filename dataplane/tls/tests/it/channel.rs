@@ -1,5 +1,7 @@
 //! Tests of `accept` and `connect` with tonic on both sides, and with many concurrent connections.
 
+use std::collections::VecDeque;
+use std::future::pending;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -10,7 +12,8 @@ use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{PushRequest, PushResponse, Refusal, Rejected};
 use pyramid_runtime::net::{
-    self, Accept, BoxIo, Connect, ConnectionAge, Peer, PipeConnect, TcpAccept, TcpConnect, pipes,
+    self, Accept, AcceptedConnection, BoxIo, Connect, ConnectionAge, Peer, PipeConnect, TcpAccept,
+    TcpConnect, pipes,
 };
 use pyramid_tls::authority::{self, namespace_uid_name};
 use pyramid_tls::{
@@ -18,6 +21,7 @@ use pyramid_tls::{
 };
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
@@ -260,6 +264,52 @@ async fn idle_flood_is_evicted_slowly_and_waits_at_most_2_s() {
         sleep(Duration::from_millis(wait_ms)).await;
         assert_eq!(refused(&writer), [(RefusalReason::Overloaded, closed)]);
     }
+}
+
+/// The kernel's backlog. Like a socket, its lock makes a task yield once it has used up its budget.
+struct Backlog(Mutex<VecDeque<AcceptedConnection>>);
+
+#[async_trait::async_trait]
+impl Accept for Backlog {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
+        let next = self.0.lock().await.pop_front();
+        match next {
+            Some(connection) => Ok(connection),
+            None => pending().await,
+        }
+    }
+}
+
+/// Clients that hang up keep the handshakes below their limit, as in a flood of hellos. Unless the
+/// backlog is drained, they then wait there in order of arrival.
+#[tokio::test(start_paused = true)]
+async fn other_address_overtakes_a_flood_in_the_backlog() {
+    const FLOOD: &str = "10.0.0.1:1";
+    let (started, mut order) = mpsc::channel(4 * HANDSHAKES_MAX);
+    let addresses = std::iter::repeat_n(FLOOD, 3 * HANDSHAKES_MAX).chain(["10.0.0.2:1"]);
+    let connections = addresses.map(|address| {
+        let peer = Peer {
+            address: address.to_owned(),
+            ..Peer::default()
+        };
+        let started = started.clone();
+        // The first read of the handshake polls this future.
+        AcceptedConnection::new(Box::new(tokio::io::empty()), peer).close_when(async move {
+            let _result = started.try_send(address);
+            pending::<()>().await;
+        })
+    });
+    let backlog = Backlog(Mutex::new(connections.collect()));
+    drop(started);
+    let pki = TestPki::new();
+    let mut serving = JoinSet::new();
+    serving.spawn(greet(pki.writer().accept(backlog)));
+    let mut earlier = 0;
+    while order.recv().await.unwrap() == FLOOD {
+        earlier += 1;
+    }
+    // The flood gets the free slots and one turn.
+    assert_eq!(earlier, HANDSHAKES_MAX + 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,16 +1,8 @@
 //! The `Append` call: a [`Session`] checks each append, queues it for the log, and returns the
 //! responses in request order.
 //!
-//! # Where an append waits
-//!
-//! | place | until | so that |
-//! | --- | --- | --- |
-//! | the producer | the session's window has room ([`Session::can_read`]) | an overload slows producers down instead of failing them |
-//! | the session | an uncertain predecessor has its result ([`StreamState::must_wait`]) | a session has no gaps |
-//! | the [turns](crate::turns) | its [`Allowance`] has a free core | validation holds up no other tenant |
-//! | the [appender](crate::log::appender)'s scheduler | its rate and a filling log allow it, an entry has room, and none of its keys is in flight | the log is shared fairly, and conditions hold |
-//!
-//! Admission never waits: it grants a [`Permit`] or refuses.
+//! Admission never waits: it grants a [`Permit`] or refuses. For the places where an append does wait,
+//! see `docs/decisions/0002-backpressure-for-appends.md`.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
@@ -18,13 +10,13 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use pyramid_protocol::limits::APPEND_BYTES_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Position, Records, StreamId};
 use pyramid_state::entry::{Append, Expectation, Producer};
-use pyramid_state::{AppendOutcome, AppendRefusal, State, Stream as StoredStream, is_ended};
-use tokio::sync::{oneshot, watch};
+use pyramid_state::{AppendOutcome, AppendRefusal, State, is_ended};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -87,10 +79,6 @@ pub(super) struct Session {
     leadership: Leadership,
     /// Completes when the session must close. It is not polled once `is_closing` is set.
     interrupted: BoxFuture<'static, Refusal>,
-    /// Signals configuration changes, which may revoke the append permission.
-    configuration: watch::Receiver<u64>,
-    /// The last value seen in `configuration`.
-    config_version: u64,
     permission_check: PermissionCheck,
     requests: MessageStream<RawRequest>,
     /// Whether the session has stopped reading requests.
@@ -103,13 +91,13 @@ pub(super) struct Session {
     /// element of `responses`.
     returned_count: usize,
     /// The appends that were passed to the appender, in that order.
-    queued: VecDeque<QueuedAppend>,
+    queued: VecDeque<(RequestSlot, QueuedAppend)>,
     in_flight_bytes: usize,
     held_bytes: usize,
     /// The work on the serving thread since the last turn, in plain bytes.
     inline_bytes: usize,
-    /// A reservation for each item beyond [`PREPAID_ITEMS`].
-    item_memory: Vec<MemoryReservation>,
+    /// The reservation for the items beyond [`PREPAID_ITEMS`].
+    item_memory: MemoryReservation,
     streams: HashMap<String, StreamState>,
     /// The name hashes of the streams for which an append was refused before it reached the
     /// appender.
@@ -119,6 +107,7 @@ pub(super) struct Session {
 
 /// Decides when to check whether a session still has any permission, even if it sends nothing.
 struct PermissionCheck {
+    /// The version of the configuration. A change may revoke the append permission.
     configuration: watch::Receiver<u64>,
     due_at: Option<Instant>,
 }
@@ -159,38 +148,32 @@ struct StreamState {
     held: VecDeque<IncomingAppend>,
 }
 
-/// An append that has not been passed to the appender yet.
-struct IncomingAppend {
+/// What a session keeps of a request until it has a response.
+struct RequestSlot {
     /// The zero-based number of the request within the session.
     number: usize,
     arrived_at: Instant,
-    request: pb::AppendRequest,
-    /// Whether the precheck has discarded all of the request but its stream.
-    is_replaced: bool,
-    /// The memory reservation of the append while it is held back. Once the append is queued,
-    /// admission accounts for it.
+    bytes: usize,
+    /// The reservation of the request, unless a [`Permit`] covers it.
     memory: Option<MemoryReservation>,
 }
 
-/// The source of a queued append's result.
-enum PendingResult {
-    Appender(oneshot::Receiver<AppendResult>),
-    /// The check of a cursor, which starts once it is the oldest in the queue.
-    Check(BoxFuture<'static, AppendResult>),
+/// An append that has not been passed to the appender yet.
+struct IncomingAppend {
+    slot: RequestSlot,
+    request: pb::AppendRequest,
+    /// Whether the precheck has discarded all of the request but its stream.
+    is_replaced: bool,
 }
 
 /// An append that was passed to the appender, or a check of a cursor.
 struct QueuedAppend {
-    number: usize,
-    arrived_at: Instant,
     stream: String,
     stream_id: StreamId,
     has_producer: bool,
-    bytes: usize,
     cursor: Option<AppendCursor>,
-    result: PendingResult,
-    /// The reservation of the request, if the tenant's share of the bytes in flight does not cover it.
-    _memory: Option<MemoryReservation>,
+    /// Only the oldest one is polled, so a check sees the effects of all earlier appends.
+    result: BoxFuture<'static, AppendResult>,
 }
 
 impl Session {
@@ -201,21 +184,18 @@ impl Session {
         requests: MessageStream<RawRequest>,
         leadership: Leadership,
     ) -> Self {
-        let mut configuration = member.view.configuration();
-        let config_version = *configuration.borrow_and_update();
         Self {
             interrupted: Box::pin(member.interrupted(&leadership)),
             leadership,
             allowance: member.allowances.of(&caller),
+            permission_check: PermissionCheck {
+                configuration: member.view.configuration(),
+                due_at: None,
+            },
+            item_memory: account.track(Pool::Calls, 0),
             member,
             caller,
             account,
-            permission_check: PermissionCheck {
-                configuration: configuration.clone(),
-                due_at: None,
-            },
-            configuration,
-            config_version,
             requests,
             is_closing: false,
             final_status: None,
@@ -225,7 +205,6 @@ impl Session {
             in_flight_bytes: 0,
             held_bytes: 0,
             inline_bytes: 0,
-            item_memory: Vec::new(),
             streams: HashMap::new(),
             broken_streams: HashSet::new(),
             hasher: RandomState::new(),
@@ -258,9 +237,10 @@ impl Session {
                 return self.final_status.take().map(Err);
             }
             let may_be_revoked = can_read && self.queued.is_empty() && self.caller != Caller::Local;
+            let oldest = self.queued.front_mut().map(|(_, it)| &mut it.result);
             tokio::select! {
                 biased;
-                result = oldest_result(&mut self.queued) => self.complete(result).await,
+                Some(result) = OptionFuture::from(oldest) => self.complete(result).await,
                 // The appender completes in-flight appends and refuses the rest.
                 refusal = &mut self.interrupted, if can_read => self.close(refusal),
                 () = self.permission_check.due(), if may_be_revoked => self.close_if_unauthorized(),
@@ -288,24 +268,23 @@ impl Session {
 
     /// Gives a request its place among the responses. Closes the session if it lacks the memory.
     fn receive(&mut self, request: DecodedRequest<pb::AppendRequest>) -> Option<IncomingAppend> {
-        let items = self.streams.len() + self.responses.len() - self.queued.len();
-        if items >= PREPAID_ITEMS + self.item_memory.len() {
-            match self.account.reserve(Pool::Calls, ITEM_BYTES) {
-                Ok(reserved) => self.item_memory.push(reserved),
-                Err(exhausted) => {
-                    self.close_on_read_error(Refusal::from(exhausted).into());
-                    return None;
-                }
-            }
+        let items = self.streams.len() + self.responses.len() - self.queued.len() + 1;
+        let item_bytes = items.saturating_sub(PREPAID_ITEMS) * ITEM_BYTES;
+        if let Err(exhausted) = self.item_memory.grow(item_bytes) {
+            self.close_on_read_error(Refusal::from(exhausted).into());
+            return None;
         }
-        self.in_flight_bytes += request.message.payload_len();
         let incoming = IncomingAppend {
-            number: self.returned_count + self.responses.len(),
-            arrived_at: Instant::now(),
+            slot: RequestSlot {
+                number: self.returned_count + self.responses.len(),
+                arrived_at: Instant::now(),
+                bytes: request.message.payload_len(),
+                memory: request.memory,
+            },
             request: request.message,
             is_replaced: request.is_replaced,
-            memory: request.memory,
         };
+        self.in_flight_bytes += incoming.slot.bytes;
         self.responses.push_back(None);
         Some(incoming)
     }
@@ -313,8 +292,7 @@ impl Session {
     /// Frees what earlier requests have needed, once all of them are answered.
     fn release_memory(&mut self) {
         let items = self.streams.len().saturating_sub(PREPAID_ITEMS);
-        self.item_memory.truncate(items);
-        self.item_memory.shrink_to(2 * items);
+        self.item_memory.shrink(items * ITEM_BYTES);
         self.responses.shrink_to(PREPAID_ITEMS);
         self.queued.shrink_to(PREPAID_ITEMS);
     }
@@ -338,19 +316,17 @@ impl Session {
         }
     }
 
-    /// Closes the session with `refusal` after the outstanding responses.
-    fn close(&mut self, refusal: Refusal) {
+    /// Closes the session with `status` after the outstanding responses.
+    fn close(&mut self, status: impl Into<Status>) {
         self.is_closing = true;
-        self.final_status = Some(refusal.into());
+        self.final_status = Some(status.into());
     }
 
     /// Closes the session because a request could not be read: it was too large or malformed, it
     /// timed out, request memory is exhausted, or the connection was lost.
     fn close_on_read_error(&mut self, status: Status) {
         let Some(refusal) = Refusal::from_trailer(&status) else {
-            self.is_closing = true;
-            self.final_status = Some(status);
-            return;
+            return self.close(status);
         };
         self.member.metrics.refused(Call::Append, &refusal);
         self.responses
@@ -362,60 +338,45 @@ impl Session {
 
     /// Completes the oldest queued append, and submits the appends that were waiting for it.
     async fn complete(&mut self, result: AppendResult) {
-        let Some(queued) = self.queued.pop_front() else {
+        let Some((slot, queued)) = self.queued.pop_front() else {
             return;
         };
-        let QueuedAppend {
-            number,
-            arrived_at,
-            stream,
-            stream_id,
-            has_producer,
-            bytes,
-            ..
-        } = queued;
-        if let Some(state) = self.streams.get_mut(&stream) {
+        let stream = &queued.stream;
+        if let Some(state) = self.streams.get_mut(stream) {
             state.complete(&result);
         }
         let cursor = queued.cursor.as_ref();
-        let (epoch, conflict) = self.member.view.read(|state, _| {
-            let conflicting = cursor.filter(|_| cursors::is_conflict(&result));
-            (
-                state.epoch(),
-                conflicting.and_then(|it| it.explain(state, stream_id)),
-            )
-        });
+        let conflicting = cursor.filter(|_| cursors::is_conflict(&result));
         let result = match result {
-            Ok(AppendOutcome::Refused(AppendRefusal::NoStream)) => Err(self
-                .member
-                .view
-                .read(|state, _| deleted_refusal(state, &self.caller, &stream))),
-            Ok(outcome) => {
-                conflict.map_or_else(|| refusals::append_result(outcome, stream_id, epoch), Err)
-            }
-            Err(failure) => Err(self.failure_refusal(failure).for_append(has_producer)),
+            Ok(outcome) => self.member.view.read(|state, _| {
+                if matches!(outcome, AppendOutcome::Refused(AppendRefusal::NoStream)) {
+                    return Err(deleted_refusal(state, &self.caller, stream));
+                }
+                match conflicting.and_then(|it| it.explain(state, queued.stream_id)) {
+                    Some(conflict) => Err(conflict),
+                    None => refusals::append_result(outcome, queued.stream_id, state.epoch()),
+                }
+            }),
+            Err(failure) => Err(self.refusal(failure).for_append(queued.has_producer)),
         };
+        let metrics = &self.member.metrics;
         if !cursor.is_some_and(AppendCursor::is_check) {
-            let record_bytes = bytes - cursor.map_or(0, |it| it.len_bytes);
-            self.member
-                .metrics
-                .record_append(&result, record_bytes, arrived_at.elapsed());
+            let record_bytes = slot.bytes - cursor.map_or(0, |it| it.len_bytes);
+            metrics.record_append(&result, record_bytes, slot.arrived_at.elapsed());
         } else if let Err(refusal) = &result {
-            self.member.metrics.refused(Call::Append, refusal);
+            metrics.refused(Call::Append, refusal);
         }
-        self.set_response(number, bytes, result);
-        while let Some(held) = self
-            .streams
-            .get_mut(&stream)
-            .and_then(StreamState::next_held)
+        self.set_response(&slot, result);
+        while let Some(state) = self.streams.get_mut(stream)
+            && let Some(held) = state.next_held()
         {
-            self.held_bytes -= held.request.payload_len();
+            self.held_bytes -= held.slot.bytes;
             self.hold_or_submit(held).await;
         }
     }
 
     /// Returns the refusal for a failure. The log may have been full only for this tenant.
-    fn failure_refusal(&self, failure: AppenderFailure) -> Refusal {
+    fn refusal(&self, failure: AppenderFailure) -> Refusal {
         if failure == AppenderFailure::LogFull
             && let Err(exhausted) = self.allowance.charge_wal(0, self.member.usage())
         {
@@ -424,53 +385,47 @@ impl Session {
         self.member.refusal(failure)
     }
 
-    fn set_response(&mut self, number: usize, bytes: usize, result: Result<pb::Appended, Refusal>) {
-        self.in_flight_bytes -= bytes;
-        if let Some(slot) = self.responses.get_mut(number - self.returned_count) {
-            *slot = Some(refusals::append_response(result));
+    fn set_response(&mut self, slot: &RequestSlot, result: Result<pb::Appended, Refusal>) {
+        self.in_flight_bytes -= slot.bytes;
+        if let Some(response) = self.responses.get_mut(slot.number - self.returned_count) {
+            *response = Some(refusals::append_response(result));
         }
     }
 
     /// Submits an append, or holds it back until earlier appends to its stream complete.
     async fn hold_or_submit(&mut self, mut incoming: IncomingAppend) {
-        let bytes = incoming.request.payload_len();
+        let bytes = incoming.slot.bytes;
         // Small appends add up, and a tenant can have thousands of sessions.
         if incoming.request.records_len() <= INLINE_BYTES_MAX {
             self.inline_bytes += bytes + REQUEST_WORK_BYTES;
             if self.inline_bytes > INLINE_BYTES_MAX {
                 self.inline_bytes = 0;
-                self.allowance.appends.pass().await;
+                self.allowance.appends.pass_for(1).await;
             }
         }
         if let Some(state) = self.streams.get_mut(&incoming.request.stream)
-            && state.must_wait(incoming.number, &incoming.request)
+            && state.must_wait(&incoming)
         {
             let track = || self.account.track(Pool::Calls, bytes);
-            incoming.memory.get_or_insert_with(track);
+            incoming.slot.memory.get_or_insert_with(track);
             state.held.push_back(incoming);
             self.held_bytes += bytes;
-        } else if let Err(refusal) = self.submit(&mut incoming).await {
-            self.refuse(&incoming, refusal);
+            return;
+        }
+        match self.submit(&mut incoming).await {
+            Ok(queued) => self.queued.push_back((incoming.slot, queued)),
+            Err(refusal) => self.refuse(&incoming, refusal),
         }
     }
 
     /// Authorizes, admits and queues an append. The request is unchanged on error.
-    async fn submit(&mut self, incoming: &mut IncomingAppend) -> Result<(), Refusal> {
-        if self.configuration.has_changed().unwrap_or(false) {
-            self.config_version = *self.configuration.borrow_and_update();
-        }
+    async fn submit(&mut self, incoming: &mut IncomingAppend) -> Result<QueuedAppend, Refusal> {
         let member = &*self.member;
         let caller = &self.caller;
-        let version = self.config_version;
-        let IncomingAppend {
-            number,
-            arrived_at,
-            ref mut request,
-            is_replaced,
-            ref mut memory,
-        } = *incoming;
+        let version = *self.permission_check.configuration.borrow();
+        let request = &incoming.request;
+        let memory = &mut incoming.slot.memory;
         let stream = request.stream.as_str();
-        let bytes = request.payload_len();
         let is_full = self.streams.len() >= SESSION_STREAMS_MAX;
         let state = match self.streams.get_mut(stream) {
             Some(_) | None if self.broken_streams.contains(&self.hasher.hash_one(stream)) => {
@@ -485,7 +440,7 @@ impl Session {
             }
         };
         state.check(member, caller, version, request)?;
-        if is_replaced {
+        if incoming.is_replaced {
             let text = "the append was discarded because it arrived before its stream or its \
                         permission; send it again in a new session";
             return Err(Refusal::new(Reason::Dropped, text));
@@ -502,7 +457,7 @@ impl Session {
             validate_records(request)?;
             *memory = None;
             let check = check.check(&self.member, &self.leadership, &state.shared, stream_id);
-            (PendingResult::Check(check), 0)
+            (check, 0)
         } else {
             let append = Append {
                 stream_id,
@@ -514,13 +469,17 @@ impl Session {
             };
             // A tiny frame can take milliseconds to validate, so its plain size is charged first.
             let plain_bytes = request.records_len() + append.plain_len();
-            let permit = admit(member, &self.allowance, plain_bytes)?;
+            let usage = member.usage();
+            if usage.refuses_appends() {
+                return Err(member.wal_full(usage));
+            }
+            let permit = self.allowance.admit(plain_bytes, usage)?;
             if !permit.exceeds_share {
                 *memory = None;
             } else if !request.compressed_records.is_empty() {
                 // The reservation of the request covers only its frame.
                 drop(memory.take());
-                *memory = Some(self.account.reserve(Pool::Calls, bytes)?);
+                *memory = Some(self.account.reserve(Pool::Calls, incoming.slot.bytes)?);
             }
             let session = state.shared.clone();
             if request.records_len() <= INLINE_BYTES_MAX {
@@ -535,20 +494,13 @@ impl Session {
             }
         };
         state.record_queued(is_conditional(request), request.producer, record_count);
-        let stream = mem::take(&mut request.stream);
-        let has_producer = producer.is_some();
-        self.queued.push_back(QueuedAppend {
-            number,
-            arrived_at,
-            stream,
+        Ok(QueuedAppend {
+            stream: mem::take(&mut incoming.request.stream),
             stream_id,
-            has_producer,
-            bytes,
+            has_producer: producer.is_some(),
             cursor,
             result,
-            _memory: memory.take(),
-        });
-        Ok(())
+        })
     }
 
     /// Refuses an append that has not reached the appender, and all later ones to its stream.
@@ -557,11 +509,7 @@ impl Session {
         self.permission_check.schedule();
         self.broken_streams
             .insert(self.hasher.hash_one(incoming.request.stream.as_str()));
-        self.set_response(
-            incoming.number,
-            incoming.request.payload_len(),
-            Err(refusal),
-        );
+        self.set_response(&incoming.slot, Err(refusal));
         if self.broken_streams.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
             let text = format!(
                 "the session was closed after appends to {SESSION_REFUSED_STREAMS_MAX} streams \
@@ -584,14 +532,13 @@ impl StreamState {
         if member.appender.log_time_ms().is_none() {
             return Err(member.refusal(AppenderFailure::NotLeader));
         }
-        let (stream_id, revision) = member.view.read(|state, _| -> Result<_, Refusal> {
+        member.view.read(|state, _| {
             let stream = state
                 .stream_by_name(&stream)
                 .ok_or_else(|| caller.stream_not_found(name))?;
             caller.check(Permission::Append, stream, state)?;
-            Ok((stream.id, stream.revision))
-        })?;
-        Ok(Self::new(stream_id, revision, config_version))
+            Ok(Self::new(stream.id, stream.revision, config_version))
+        })
     }
 
     fn new(stream_id: StreamId, revision: u32, config_version: u64) -> Self {
@@ -626,14 +573,9 @@ impl StreamState {
         if self.shared.is_broken() {
             return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
         }
-        if request
-            .stream_id
-            .is_some_and(|id| id != self.stream_id.get())
-        {
-            return Err(refusals::stream_recreated(
-                &request.stream,
-                self.stream_id.get(),
-            ));
+        let stream_id = self.stream_id.get();
+        if request.stream_id.is_some_and(|id| id != stream_id) {
+            return Err(refusals::stream_recreated(&request.stream, stream_id));
         }
         Ok(())
     }
@@ -641,17 +583,16 @@ impl StreamState {
     /// Returns whether an append must be held back. An uncertain or held-back append holds back
     /// later ones, and a change of producer waits for all earlier appends. Everything else is
     /// pipelined.
-    fn must_wait(&self, number: usize, request: &pb::AppendRequest) -> bool {
-        self.held
-            .front()
-            .is_some_and(|oldest| oldest.number < number)
-            || (self.in_flight > 0 && (self.is_uncertain || self.producer != producer_of(request)))
+    fn must_wait(&self, incoming: &IncomingAppend) -> bool {
+        let producer = incoming.request.producer.map(|it| (it.id, it.instance));
+        let oldest = self.held.front();
+        oldest.is_some_and(|it| it.slot.number < incoming.slot.number)
+            || (self.in_flight > 0 && (self.is_uncertain || self.producer != producer))
     }
 
     /// Removes and returns the oldest held-back append if it may proceed.
     fn next_held(&mut self) -> Option<IncomingAppend> {
-        let oldest = self.held.front()?;
-        if self.must_wait(oldest.number, &oldest.request) {
+        if self.must_wait(self.held.front()?) {
             return None;
         }
         let next = self.held.pop_front();
@@ -696,15 +637,6 @@ fn too_many_streams() -> Refusal {
     ))
 }
 
-/// Reserves the bytes of an append, unless the log is full or the tenant has used up a share.
-fn admit(member: &Member, allowance: &Allowance, plain_bytes: usize) -> Result<Permit, Refusal> {
-    let usage = member.usage();
-    if usage.refuses_appends() {
-        return Err(member.wal_full(usage));
-    }
-    Ok(allowance.admit(plain_bytes, usage)?)
-}
-
 /// Adds the records of `request` to an admitted append, and passes it to the appender. Returns its
 /// result and its number of records.
 fn enqueue(
@@ -714,7 +646,7 @@ fn enqueue(
     mut append: Append,
     session: SessionStream,
     mut permit: Permit,
-) -> Result<(PendingResult, u32), Refusal> {
+) -> Result<(BoxFuture<'static, AppendResult>, u32), Refusal> {
     append.records = validate_records(request)?;
     let records = append.records.as_ref();
     let record_count = records.map_or(0, Records::count);
@@ -726,7 +658,7 @@ fn enqueue(
         cursors::reserve_metadata(member, append.stream_id, update, &mut permit)?;
     }
     let result = member.appender.append(append, condition, session, permit);
-    Ok((PendingResult::Appender(result), record_count))
+    Ok((result, record_count))
 }
 
 /// Validates the encoded records. This is the only place on the append path that decompresses and
@@ -766,24 +698,13 @@ fn parse_expectation(
 }
 
 fn parse_producer(producer: pb::Producer) -> Result<Producer, Refusal> {
-    let pb::Producer {
-        id,
-        instance,
-        sequence,
-    } = producer;
-    Producer::new(id, instance, sequence)
+    Producer::new(producer.id, producer.instance, producer.sequence)
         .ok_or_else(|| refusals::bad_request("the producer id must be between 1 and 2^53 - 1"))
 }
 
 /// Returns whether the append can be refused while the next one of its session succeeds.
 fn is_conditional(request: &pb::AppendRequest) -> bool {
     request.expected_next.is_some() || request.unchanged_since.is_some() || request.cursor.is_some()
-}
-
-fn producer_of(request: &pb::AppendRequest) -> Option<(u64, u32)> {
-    request
-        .producer
-        .map(|producer| (producer.id, producer.instance))
 }
 
 /// Refuses an append that the applied State already rules out.
@@ -797,36 +718,17 @@ fn check_writable(
     if view.drained_index().is_some() {
         return Err(refusals::refusal(AppendRefusal::Drained));
     }
-    let producer_id = request.producer.map(|producer| producer.id);
-    // State refuses it as recovered, even if the caller now has another trust domain.
-    if producer_id.is_some_and(|id| is_ended(id, view.epoch())) {
-        return Ok(());
+    // An append with a producer passes even if the stream is closed, because only State can recognize
+    // a retry. State also refuses an ended producer, even if the caller now has another trust domain.
+    let current = request.producer.filter(|it| !is_ended(it.id, view.epoch()));
+    let producer = current.and_then(|it| stored.producers.by_id(it.id));
+    if producer.is_some_and(|it| !caller.owns(&it.identity)) {
+        return Err(refusals::refusal(AppendRefusal::UnknownProducer));
     }
-    check_open(stored, caller, producer_id)
-}
-
-/// Refuses appends to a closed stream, and appends that use another caller's producer.
-///
-/// Appends with a producer pass even if the stream is closed, because only the state machine can
-/// recognize a retry of an earlier write.
-fn check_open(
-    stream: &StoredStream,
-    caller: &Caller,
-    producer_id: Option<u64>,
-) -> Result<(), Refusal> {
-    let Some(producer_id) = producer_id else {
-        return if stream.closed {
-            Err(refusals::stream_closed())
-        } else {
-            Ok(())
-        };
-    };
-    match stream.producers.by_id(producer_id) {
-        Some(producer) if !caller.owns(&producer.identity) => {
-            Err(refusals::refusal(AppendRefusal::UnknownProducer))
-        }
-        Some(_) | None => Ok(()),
+    if stored.closed && request.producer.is_none() {
+        return Err(refusals::stream_closed());
     }
+    Ok(())
 }
 
 /// Returns whether the response is a refusal that the session may have derived from State, without
@@ -846,22 +748,6 @@ fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
         refusal.reason(),
         KeyChanged | AheadOfStream | EpochChanged | EpochUnknown
     )
-}
-
-/// Waits for the result of the oldest queued append. Never completes if the queue is empty.
-///
-/// # Cancel safety
-///
-/// No result is lost if the future is dropped.
-async fn oldest_result(queued: &mut VecDeque<QueuedAppend>) -> AppendResult {
-    match queued.front_mut().map(|oldest| &mut oldest.result) {
-        // The appender drops a reply channel only when the process is exiting.
-        Some(PendingResult::Appender(result)) => {
-            result.await.unwrap_or(Err(AppenderFailure::Unknown))
-        }
-        Some(PendingResult::Check(check)) => check.await,
-        None => std::future::pending().await,
-    }
 }
 
 #[cfg(test)]

@@ -143,7 +143,7 @@ pub(super) fn reserve_metadata(
         let stream = state.stream(stream_id);
         let bytes = stream.map_or(0, |it| it.cursors.growth_bytes(update));
         if bytes > 0 {
-            let share = member.memory.metadata_share(state, permit.tenant());
+            let share = member.memory.metadata_share(state, &permit.tenant);
             permit.reserve_metadata(share, bytes)?;
         }
         Ok(())

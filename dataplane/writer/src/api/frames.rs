@@ -273,7 +273,7 @@ impl MeteredIo {
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.turn.is_none() && self.pod.since_turn.load(Ordering::Relaxed) >= WORK_PER_TURN {
             let pod = Arc::clone(&self.pod);
-            self.turn = Some(async move { pod.turns.pass().await }.boxed());
+            self.turn = Some(async move { pod.turns.pass_for(1).await }.boxed());
         }
         if let Some(turn) = &mut self.turn {
             ready!(turn.poll_unpin(cx));

@@ -218,8 +218,6 @@ struct ReadSession {
     chunk: Option<OpenChunk>,
     /// The chunks after `chunk` that are being fetched, in offset order.
     ahead: VecDeque<OpenChunk>,
-    /// The position at which a chunk last failed verification and was retried.
-    damaged_at: Option<Offset>,
 }
 
 /// A chunk that the Writer reads on behalf of the caller.
@@ -372,7 +370,6 @@ async fn open_session(
         subscription,
         chunk: None,
         ahead: VecDeque::new(),
-        damaged_at: None,
         configuration,
         subscriptions,
         leadership,
@@ -759,13 +756,7 @@ impl ReadSession {
         };
         let batches = match chunk.reader.next().await {
             Ok(batches) => batches,
-            // Retry once: the bytes may have been corrupted in transit rather than at rest.
-            Err(ReadError::Damaged(damaged)) if self.damaged_at != Some(self.position) => {
-                tracing::warn!(%damaged, "a chunk failed verification, retrying once");
-                self.damaged_at = Some(self.position);
-                None
-            }
-            Err(ReadError::Store(_)) if chunk.is_prefetched => None,
+            Err(error) if chunk.is_prefetched && !error.is_loss() => None,
             Err(error) => {
                 // The chunk of a stalled reader may have been trimmed or merged, and deleted.
                 let opened = chunk.index_revision;

@@ -108,8 +108,8 @@ struct WalGrowth {
 /// A reservation of bytes in flight, which is released on drop.
 #[derive(Debug)]
 pub struct Permit {
-    admission: Arc<Admission>,
-    pub(super) tenant: Tenant,
+    pub(super) admission: Arc<Admission>,
+    pub(crate) tenant: Tenant,
     /// The bytes of the records, plus a fixed overhead.
     pub(super) bytes: usize,
     /// The part of `bytes` that counts against the WAL.
@@ -179,16 +179,13 @@ impl Admission {
         state.in_flight.add(tenant, bytes);
         state.throughput.advance();
         state.throughput.current.add(tenant, records_bytes);
-        let admission = Arc::clone(self);
-        let exceeds_share = !share.fits(bytes);
-        let tenant = tenant.clone();
         Ok(Permit {
-            admission,
-            tenant,
+            admission: Arc::clone(self),
+            tenant: tenant.clone(),
             bytes,
             wal_bytes: bytes,
             not_before,
-            exceeds_share,
+            exceeds_share: !share.fits(bytes),
             metadata_bytes: 0,
         })
     }
@@ -241,19 +238,13 @@ impl Admission {
         let mut shares = Vec::new();
         let now = Instant::now();
         for (tenant, _) in state.in_flight.iter() {
-            shares.push((
-                Pool::InFlight,
-                tenant.clone(),
-                self.in_flight_share(&state, tenant),
-            ));
+            let share = self.in_flight_share(&state, tenant);
+            shares.push((Pool::InFlight, tenant.clone(), share));
         }
         if let Some(wal) = &state.wal {
             for (tenant, _) in wal.written.iter() {
-                shares.push((
-                    Pool::Wal,
-                    tenant.clone(),
-                    wal.share(tenant, self.quotas.of(tenant)),
-                ));
+                let share = wal.share(tenant, self.quotas.of(tenant));
+                shares.push((Pool::Wal, tenant.clone(), share));
             }
         }
         for (tenant, ready) in state.rate_clocks.iter().filter(|(_, ready)| **ready > now) {
@@ -376,10 +367,6 @@ fn scale(value: usize, part: usize, whole: usize) -> usize {
 }
 
 impl Permit {
-    pub(crate) fn tenant(&self) -> &Tenant {
-        &self.tenant
-    }
-
     /// Charges the WAL only for what the append's `records` use of its budget. Otherwise a tenant
     /// that compresses would be refused for the growth that others cause.
     pub(crate) fn discount_compression(&mut self, records: &StoredRecords) {
@@ -407,16 +394,6 @@ impl Permit {
         state.new_metadata.add(&self.tenant, bytes);
         self.metadata_bytes += bytes;
         Ok(())
-    }
-
-    /// Calls [`Admission::charge_wal`] for this append, and for `padding_bytes` more.
-    pub(super) fn charge_wal(
-        &self,
-        padding_bytes: usize,
-        usage: WalUsage,
-    ) -> Result<u64, ShareExhausted> {
-        self.admission
-            .charge_wal(&self.tenant, self.wal_bytes + padding_bytes, usage)
     }
 }
 

@@ -13,16 +13,16 @@
 
 mod conditions;
 mod fair_queue;
-mod feature_level;
 mod gate;
 mod scheduler;
 
 use std::collections::VecDeque;
-use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{iter, mem};
 
+use futures::future::{BoxFuture, TryFutureExt as _};
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
 use pyramid_protocol::{LogId, Position, PositionToken};
@@ -36,7 +36,8 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::conditions::Condition;
 use self::conditions::ProposedAppend;
-pub(crate) use self::gate::EntryClass;
+use self::gate::CapacityCheck;
+pub(crate) use self::gate::{EntryClass, class_and_level};
 use self::scheduler::{AppendReply, LogStatus, Scheduler, Step, WaitingAppend};
 use crate::log::admission::Permit;
 use crate::log::log_time::LogTime;
@@ -167,9 +168,10 @@ impl SessionStream {
     }
 }
 
-/// The way back from the appender to the caller of a command.
+/// The way back from the appender to the caller of a command. The default has no caller.
+#[derive(Default)]
 struct CommandReply {
-    sender: oneshot::Sender<CommandResult>,
+    sender: Option<oneshot::Sender<CommandResult>>,
     /// Whether the caller keeps waiting for a proposed command when the lease lapses.
     outlasts_lease: bool,
     /// The command's slot from admission.
@@ -177,18 +179,9 @@ struct CommandReply {
 }
 
 impl CommandReply {
-    /// Returns the reply for a command whose result is not needed.
-    fn ignored() -> Self {
-        Self {
-            sender: oneshot::channel().0,
-            outlasts_lease: false,
-            _slot: None,
-        }
-    }
-
     fn send(self, result: CommandResult) {
         // The caller may have stopped waiting, which does not affect the command.
-        drop(self.sender.send(result));
+        drop(self.sender.map(|sender| sender.send(result)));
     }
 }
 
@@ -208,7 +201,7 @@ pub struct AppenderHandle {
 }
 
 impl AppenderHandle {
-    /// Queues an append, and returns the receiver of its result. Later appends may overtake one with
+    /// Queues an append at once, and returns its future result. Later appends may overtake one with
     /// a `condition`, so its session must hold back those to the same stream.
     pub(crate) fn append(
         &self,
@@ -216,7 +209,7 @@ impl AppenderHandle {
         condition: Option<Condition>,
         session: SessionStream,
         permit: Permit,
-    ) -> oneshot::Receiver<AppendResult> {
+    ) -> BoxFuture<'static, AppendResult> {
         let (sender, result) = oneshot::channel();
         let waiting = WaitingAppend {
             append,
@@ -230,7 +223,8 @@ impl AppenderHandle {
         if let Err(closed) = self.appends.send(waiting) {
             closed.0.reply.send(Err(AppenderFailure::NotLeader));
         }
-        result
+        // The appender drops a reply channel only when the process is exiting.
+        Box::pin(result.unwrap_or_else(|_| Err(AppenderFailure::Unknown)))
     }
 
     /// Queues a command and waits for its result. Waits for capacity if the queue is full.
@@ -239,7 +233,7 @@ impl AppenderHandle {
     ///
     /// Fails if the command has no outcome from the state machine.
     pub async fn command(&self, command: Command) -> CommandResult {
-        self.command_in_slot(command, None).await
+        self.submit(command, false, None).await
     }
 
     /// Works like [`Self::command`], and holds `slot` until the command has a result, even if the
@@ -275,7 +269,7 @@ impl AppenderHandle {
     ) -> CommandResult {
         let (sender, result) = oneshot::channel();
         let reply = CommandReply {
-            sender,
+            sender: Some(sender),
             outlasts_lease,
             _slot: slot,
         };
@@ -420,7 +414,7 @@ struct InFlightEntry {
     proposal: Result<Proposal, ProposeError>,
     /// The replies to the entry's appends, in order.
     replies: Vec<(ProposedAppend, AppendReply<AppendSender>)>,
-    command_reply: Option<CommandReply>,
+    command_reply: CommandReply,
 }
 
 impl InFlightEntry {
@@ -428,9 +422,7 @@ impl InFlightEntry {
         self.replies
             .drain(..)
             .for_each(|(_, reply)| reply.send(Err(failure)));
-        if let Some(reply) = self.command_reply.take() {
-            reply.send(Err(failure));
-        }
+        mem::take(&mut self.command_reply).send(Err(failure));
     }
 }
 
@@ -493,7 +485,8 @@ impl Appender {
         loop {
             let ready_at = self.propose_queued(&usage).await;
             let has_work = self.scheduler.has_work();
-            let takes_appends = self.scheduler.append_lane(Instant::now()).is_some();
+            let now = Instant::now();
+            let lane = self.scheduler.append_lane(now, !self.in_flight.is_empty());
             let is_elected = self.term.is_none() && self.consensus.leader_term().is_some();
             tokio::select! {
                 biased;
@@ -508,7 +501,7 @@ impl Appender {
                 }
                 result = oldest_result(&mut self.in_flight) => self.complete(result),
                 // Wake-ups are expensive, so wait for a flush only when proposing is blocked.
-                Ok(()) = self.flushed.changed(), if has_work || !takes_appends => {}
+                Ok(()) = self.flushed.changed(), if has_work || lane.is_none() => {}
                 Ok(()) = self.space.changed(), if has_work => {}
                 Ok(()) = self.status.changed() => self.follow_leadership(),
                 Ok(()) = self.progress.changed(), if is_elected => self.follow_leadership(),
@@ -520,11 +513,11 @@ impl Appender {
                 Some((command, reply)) = self.commands.recv(), if self.scheduler.needs_command() => {
                     self.scheduler.push_command(command, reply);
                 }
-                waiting = self.appends.recv(), if takes_appends => match waiting {
+                waiting = self.appends.recv(), if lane.is_some() => match waiting {
                     Some(waiting) => self.scheduler.push_append(waiting, Instant::now()),
                     None => break,
                 },
-                () = sleep_until_some(ready_at) => {}
+                () = sleep_until(ready_at.unwrap_or(now)), if ready_at.is_some() => {}
             }
         }
         if self.save_time() {
@@ -617,13 +610,11 @@ impl Appender {
         let (last_number, is_bootstrapped) = self
             .view
             .read(|state, _| (state.last_number(term), state.cluster_id().is_some()));
-        let next_number = last_number + 1;
-        let draining = !self.in_flight.is_empty();
         self.term = Some(LeaderTerm {
             term,
-            next_number,
+            next_number: last_number + 1,
             saved_ms,
-            draining,
+            draining: !self.in_flight.is_empty(),
             is_bootstrapped,
         });
         self.scheduler.reset();
@@ -637,11 +628,7 @@ impl Appender {
             self.lapsed_ms = time.running_ms(Instant::now());
         }
         for entry in &mut self.in_flight {
-            if !entry
-                .command_reply
-                .as_ref()
-                .is_some_and(|reply| reply.outlasts_lease)
-            {
+            if !entry.command_reply.outlasts_lease {
                 entry.fail(AppenderFailure::Unknown);
             }
         }
@@ -673,15 +660,15 @@ impl Appender {
                 let cluster_id = self.cluster_id.to_vec().into();
                 let command = Command::Bootstrap(Bootstrap { cluster_id });
                 self.scheduler
-                    .command_entry(stamp, command, CommandReply::ignored())
+                    .command_entry(stamp, command, CommandReply::default())
             } else if self.scheduler.has_work() {
                 self.next_step(stamp, usage(), now)
             } else {
                 return None;
             };
             let (payload, replies, command_reply) = match step {
-                Step::Appends(payload, replies) => (payload, replies, None),
-                Step::Command(payload, reply) => (payload, Vec::new(), Some(reply)),
+                Step::Appends(payload, replies) => (payload, replies, CommandReply::default()),
+                Step::Command(payload, reply) => (payload, Vec::new(), reply),
                 Step::RefuseCommand(reply, failure) => {
                     reply.send(Err(failure));
                     continue;
@@ -736,31 +723,22 @@ impl Appender {
     fn next_stamp(&mut self, term: &LeaderTerm, now: Instant) -> Option<Stamp> {
         let flushed = *self.flushed.borrow();
         if flushed.term == term.term && flushed.number < term.next_number {
-            self.scheduler.flushed(flushed.number);
+            self.scheduler.gate.flushed(flushed.number);
         }
         if term.draining {
             return None;
         }
-        let time = self.resync_clock(now)?;
-        let time_ms = time.log_ms(now);
-        let running_ms = time.running_ms(now);
-        Some(Stamp {
-            term: term.term,
-            number: term.next_number,
-            time_ms,
-            running_ms,
-        })
-    }
-
-    /// Returns the leader's clock, after resynchronizing it with the wall clock if that is due. The
-    /// handles observe the same clock.
-    fn resync_clock(&self, now: Instant) -> Option<LogTime> {
         let before = (*self.time.borrow())?;
         let time = before.resync(now, || self.consensus.wall_ms());
         if time != before {
             self.time.send_replace(Some(time));
         }
-        Some(time)
+        Some(Stamp {
+            term: term.term,
+            number: term.next_number,
+            time_ms: time.log_ms(now),
+            running_ms: time.running_ms(now),
+        })
     }
 
     /// Returns whether an entry should save the time, because the newest one is old and the log has
@@ -772,11 +750,12 @@ impl Appender {
         let unsaved_ms = time
             .running_ms(Instant::now())
             .saturating_sub(term.saved_ms);
+        let space = *self.space.borrow();
         let is_due = Duration::from_millis(unsaved_ms) >= SAVE_TIME_AT_STOP_AFTER
-            && self.scheduler.has_space_for_appends(*self.space.borrow());
+            && self.scheduler.gate.fits(EntryClass::AddsData, 0, space) == CapacityCheck::Fits;
         if is_due && self.scheduler.needs_command() {
             self.scheduler
-                .push_command(Command::SetTime(SetTime {}), CommandReply::ignored());
+                .push_command(Command::SetTime(SetTime {}), CommandReply::default());
         }
         is_due
     }
@@ -828,9 +807,7 @@ impl Appender {
                 }
                 self.scheduler
                     .expire_keys(applied.change.as_ref(), Instant::now());
-                if let Some(reply) = entry.command_reply {
-                    reply.send(Ok((at, applied)));
-                }
+                entry.command_reply.send(Ok((at, applied)));
             }
             Err(ProposeError::NotProposed) => entry.fail(AppenderFailure::NotLeader),
             Err(ProposeError::Unknown) => entry.fail(AppenderFailure::Unknown),
@@ -853,14 +830,6 @@ async fn oldest_result(in_flight: &mut VecDeque<InFlightEntry>) -> EntryResult {
     match in_flight.front_mut().map(|entry| &mut entry.proposal) {
         Some(Ok(proposal)) => proposal.applied().await,
         Some(Err(error)) => Err(error.clone()),
-        None => std::future::pending().await,
-    }
-}
-
-/// Never completes without a deadline.
-async fn sleep_until_some(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

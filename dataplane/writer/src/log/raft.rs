@@ -226,9 +226,10 @@ pub(crate) async fn start(thread: &RaftThread, parts: RaftParts) -> Result<Conse
     peers.update_report(|report| *report = parts.report);
     peers.set_fence(parts.fence);
     let connect = port.as_ref().map(|it| Arc::clone(&it.connect));
-    let clients = ClientFactory::new(Arc::clone(&peers), connect, thread);
     let (mut log, flushed) = LogStore::new(wal.clone(), identity.node_id);
     log.commits_all = is_read_only;
+    let appended = log.shared.appended.subscribe();
+    let clients = ClientFactory::new(Arc::clone(&peers), appended, connect, thread);
     let shared = Arc::new(SharedStatus {
         peers: Arc::clone(&peers),
         timing,

@@ -22,6 +22,7 @@ use crate::objects::archive;
 use crate::objects::archive::log_listing::{self, Directory};
 use crate::objects::owners::Owners;
 use crate::objects::store::ChunkStore;
+use crate::objects::store::index::READS_MAX;
 use crate::objects::store::page_cache::PageCache;
 use crate::replica::running::MemberParts;
 
@@ -181,13 +182,19 @@ async fn read_archive_end(
         .find_map(|it| Some((chunks.names.parse_archive(&it.key)?, it.len)))?;
     let key = chunks.names.archive(&name);
     let len = len.clamp(1, archive_object::OBJECT_BYTES_MAX);
-    let bytes = chunks.store.get(&key, 0..len).await.ok()?.bytes;
     let end_ms = |archive: archive::Archive| {
         let mut entries = archive.entries.iter().rev();
         entries.find_map(|entry| Some(stamp_of(&entry.head)?.time_ms))
     };
-    archive::open(chunks, name, bytes)
-        .await
-        .map(end_ms)
-        .transpose()
+    // If a wrong read hid a missing key, the operator would use up the approval of a recovery.
+    for _ in 0..READS_MAX {
+        let Some(object) = chunks.get(&key, len).await.ok()? else {
+            continue;
+        };
+        match archive::open(chunks, name, object.bytes).await {
+            Err(OpenError::Damaged(_) | OpenError::Unsupported { .. }) => {}
+            opened => return opened.map(end_ms).transpose(),
+        }
+    }
+    None
 }

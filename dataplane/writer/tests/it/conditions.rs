@@ -189,11 +189,17 @@ async fn append_in_flight_conflicts_only_if_it_is_written() {
         .await
         .unwrap();
     machine.disk.set_sync_time(SYNC_TIME);
+    // Only a large entry is followed by another one during its sync.
+    let large = pb::Record {
+        key: "x".into(),
+        value: vec![0; 70_000].into(),
+        ..pb::Record::default()
+    };
     let mut sessions = Vec::new();
     for request in [
         pb::AppendRequest {
             expected_next: Some(at(99)),
-            ..keyed(&["x"])
+            ..Records::encode(&[large]).unwrap().request("a")
         },
         conditional(&["x"], at(0)),
         conditional(&["x"], at(0)),

@@ -76,7 +76,7 @@ async fn ship(writer: &mut Writer, stream: &str, offsets: std::ops::Range<u64>) 
     }
 }
 
-fn records(offsets: std::ops::Range<u64>) -> Vec<(u64, String)> {
+pub(crate) fn records(offsets: std::ops::Range<u64>) -> Vec<(u64, String)> {
     offsets.map(|offset| (offset, offset.to_string())).collect()
 }
 
@@ -87,7 +87,7 @@ fn pages(store: &MemoryStore) -> Vec<ObjectKey> {
 }
 
 /// Returns the first chunk with this base offset.
-fn chunk(store: &MemoryStore, base: u64) -> (ObjectKey, Bytes) {
+pub(crate) fn chunk(store: &MemoryStore, base: u64) -> (ObjectKey, Bytes) {
     let is_wanted = |key| {
         names()
             .parse_chunk(key)
@@ -139,7 +139,7 @@ async fn open_recovery(machine: &Machine, from_chunks: bool) -> Recovery {
 }
 
 /// Loses the volume, and starts a Writer that is recovered without a loss.
-async fn recover(machine: &mut Machine, from_chunks: bool) -> Writer {
+pub(crate) async fn recover(machine: &mut Machine, from_chunks: bool) -> Writer {
     let recovery = open_recovery(machine, from_chunks).await;
     assert_eq!(recovery.report().losses, []);
     machine.disk = SimDisk::new();
@@ -151,7 +151,7 @@ async fn recover(machine: &mut Machine, from_chunks: bool) -> Writer {
 }
 
 /// Starts a Writer whose stream `a` has ten chunks of one record, which no log has any more.
-async fn without_log(machine: &mut Machine, flags: &[&str]) -> Writer {
+pub(crate) async fn without_log(machine: &mut Machine, flags: &[&str]) -> Writer {
     let mut writer = machine.bootstrap(&[]).await;
     writer.put_stream("a").await;
     ship(&mut writer, "a", 0..10).await;

@@ -38,6 +38,7 @@ mod skips;
 mod store;
 mod tenants;
 mod turns;
+mod wrong_reads;
 
 /// Prints a test's statistics to standard error, bypassing the output capture.
 fn print_stats(text: &str) {

@@ -371,7 +371,6 @@ impl SimEnv {
             local: self.endpoint(TargetService::Local, vec![local_address(0)]),
             fetcher: fetcher(&self.writer.store),
             entropy: Arc::new(SeededEntropy::new(self.rng.random())),
-            store_is_faulty: self.plan.faults.contains(&Fault::StoreFailure),
         };
         SourceStream::new(stream, reader_config, &self.recorder)
     }

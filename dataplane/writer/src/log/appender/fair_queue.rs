@@ -5,7 +5,6 @@
 //! INFOCOM 1994), so a small append overtakes the large ones of others, and nothing starves.
 
 use std::collections::{BTreeMap, HashMap};
-use std::hash::Hash;
 
 use pyramid_protocol::StreamId;
 use pyramid_state::Tenant;
@@ -16,11 +15,18 @@ pub(super) struct FairQueue<T> {
     now: u64,
 }
 
+/// The items of one tenant, in the order in which they would finish if all of its streams were served
+/// at the same rate. The streams have a virtual time of their own.
 struct TenantQueue<T> {
     /// The virtual time at which the tenant's next item starts.
     start: u64,
-    /// The items with their bytes.
-    streams: Flows<StreamId, (usize, T)>,
+    /// The items with their streams and bytes, by finish time and arrival.
+    items: BTreeMap<(u64, u64), (StreamId, usize, T)>,
+    /// The finish time of the newest item of each stream that has one.
+    last_finish: HashMap<StreamId, u64>,
+    /// The finish time of the item that was served last.
+    served: u64,
+    arrivals: u64,
 }
 
 impl<T> FairQueue<T> {
@@ -38,75 +44,42 @@ impl<T> FairQueue<T> {
 
     /// Adds an item of `bytes`, which must not be zero.
     pub(super) fn push(&mut self, tenant: Tenant, stream: StreamId, bytes: usize, item: T) {
-        let new = || TenantQueue {
+        let queue = self.tenants.entry(tenant).or_insert_with(|| TenantQueue {
             start: self.now,
-            streams: Flows::new(),
-        };
-        self.tenants
-            .entry(tenant)
-            .or_insert_with(new)
-            .streams
-            .push(stream, bytes, (bytes, item));
+            items: BTreeMap::new(),
+            last_finish: HashMap::new(),
+            served: 0,
+            arrivals: 0,
+        });
+        let finish = queue.last_finish.entry(stream).or_insert(queue.served);
+        *finish += bytes as u64;
+        queue.arrivals += 1;
+        let place = (*finish, queue.arrivals);
+        queue.items.insert(place, (stream, bytes, item));
     }
 
     /// Returns the next item of those tenants for whose next item's bytes `is_ready` holds. The
     /// others keep their places.
     pub(super) fn pop(&mut self, is_ready: impl Fn(&Tenant, usize) -> bool) -> Option<T> {
         let heads = self.tenants.iter().filter_map(|(tenant, queue)| {
-            let (_, (_, (bytes, _))) = queue.streams.items.first_key_value()?;
+            let (_, (_, bytes, _)) = queue.items.first_key_value()?;
             is_ready(tenant, *bytes).then_some((queue.start + *bytes as u64, tenant))
         });
-        let (finish, tenant) = heads
-            .min()
-            .map(|(finish, tenant)| (finish, tenant.clone()))?;
+        let (finish, tenant) = heads.min()?;
+        let tenant = tenant.clone();
         let queue = self.tenants.get_mut(&tenant)?;
-        let (_, (_, item)) = queue.streams.pop()?;
+        let ((served, _), (stream, _, item)) = queue.items.pop_first()?;
+        queue.served = served;
+        if queue.last_finish.get(&stream) == Some(&served) {
+            queue.last_finish.remove(&stream);
+        }
         // A tenant that was not ready has saved up no more than this one item.
         self.now = self.now.max(finish);
         queue.start = self.now;
-        if queue.streams.items.is_empty() {
+        if queue.items.is_empty() {
             self.tenants.remove(&tenant);
         }
         Some(item)
-    }
-}
-
-/// The items of several flows, in the order in which they would finish if all flows were served at
-/// the same rate. Time is virtual, and counts bytes.
-struct Flows<K, T> {
-    /// The items by finish time and arrival.
-    items: BTreeMap<(u64, u64), (K, T)>,
-    /// The finish time of the newest item of each flow that has one.
-    last_finish: HashMap<K, u64>,
-    /// The finish time of the item that was served last.
-    now: u64,
-    arrivals: u64,
-}
-
-impl<K: Clone + Eq + Hash, T> Flows<K, T> {
-    fn new() -> Self {
-        Self {
-            items: BTreeMap::new(),
-            last_finish: HashMap::new(),
-            now: 0,
-            arrivals: 0,
-        }
-    }
-
-    fn push(&mut self, flow: K, bytes: usize, item: T) {
-        let finish = self.last_finish.entry(flow.clone()).or_insert(self.now);
-        *finish += bytes as u64;
-        self.arrivals += 1;
-        self.items.insert((*finish, self.arrivals), (flow, item));
-    }
-
-    fn pop(&mut self) -> Option<(K, T)> {
-        let ((finish, _), (flow, item)) = self.items.pop_first()?;
-        self.now = finish;
-        if self.last_finish.get(&flow) == Some(&finish) {
-            self.last_finish.remove(&flow);
-        }
-        Some((flow, item))
     }
 }
 

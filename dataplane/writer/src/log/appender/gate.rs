@@ -1,15 +1,20 @@
-//! Limits the unflushed entries, and keeps proposals within the free space of the log.
+//! Limits the unflushed entries, and keeps proposals within the free space of the log and
+//! the feature level of the cluster.
 //!
 //! The queue fills while entries are unflushed, and the next entry drains it. This is the group
 //! commit; it uses no timer.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_state::Tenant;
 use pyramid_wal::AvailableSpace;
 
 /// The maximum number of unflushed entries with appends: one being flushed and one ready.
-pub(super) const UNFLUSHED_APPENDS_MAX: usize = 2;
+const UNFLUSHED_APPENDS_MAX: usize = 2;
+
+/// An entry up to this size is small: its cost is that of a round of Raft, not that of its bytes.
+pub(super) const SMALL_ENTRY_BYTES: usize = 64 << 10;
 
 /// Small appends no longer pass while their unflushed entries count for this many bytes.
 const UNFLUSHED_SMALL_BYTES_MAX: u64 = 256 << 10;
@@ -46,48 +51,55 @@ pub(crate) enum EntryClass {
     Bootstrap,
 }
 
-impl EntryClass {
-    pub(crate) fn of(command: &Command) -> Self {
-        match command {
-            Command::Bootstrap(_) => Self::Bootstrap,
-            Command::Seal(_) => Self::Seal,
-            Command::DeleteStream(_)
-            | Command::SetClosed(_)
-            | Command::ChunkCommitted(_)
-            | Command::StreamKeyStored(_)
-            | Command::StreamObjectsDeleted(_)
-            | Command::GarbageDeleted(_)
-            | Command::UseKek(_)
-            | Command::RotateStreamKey(_)
-            | Command::KeyObjectDeleted(_)
-            | Command::SnapshotPublished(_)
-            | Command::EndRecoveryWindow(_)
-            | Command::DiscardEpoch(_)
-            | Command::SetWindowBase(_)
-            | Command::DeleteSubscription(_)
-            | Command::SetFeatureLevel(_)
-            | Command::SetIncarnation(_)
-            | Command::StartEpoch(_)
-            | Command::SetDrained(_)
-            | Command::SetWalBudgets(_)
-            | Command::SetTime(_) => Self::FreesSpace,
-            Command::Trim(_)
-            | Command::Retain(_)
-            | Command::PageTrimmed(_)
-            | Command::ChunksReplaced(_)
-            | Command::LossesChecked(_)
-            | Command::AcceptLoss(_)
-            | Command::RemoveProducers(_)
-            | Command::SweepAdvanced(_) => Self::Trim,
-            Command::CreateStream(_)
-            | Command::PutStream(_)
-            | Command::InitProducer(_)
-            | Command::ChangeCursors(_)
-            | Command::RememberPositions(_)
-            | Command::PutSubscription(_) => Self::AddsData,
-        }
+/// Returns the class of a command, and the lowest feature level at which it may be proposed. A
+/// replica stops at a command that it does not know, so an earlier proposal would stop the followers
+/// that are not upgraded yet, and make a rollback impossible.
+///
+/// Never add a command to a level that has been released. Give it an arm with the next level, and
+/// raise [`pyramid_state::entry::FEATURE_LEVEL_MAX`] to that level. A command that sets a new field
+/// needs such an arm too, with a guard.
+pub(crate) fn class_and_level(command: &Command) -> (EntryClass, u32) {
+    match command {
+        Command::Bootstrap(_) => (EntryClass::Bootstrap, 1),
+        Command::Seal(_) => (EntryClass::Seal, 1),
+        Command::DeleteStream(_)
+        | Command::SetClosed(_)
+        | Command::ChunkCommitted(_)
+        | Command::StreamKeyStored(_)
+        | Command::StreamObjectsDeleted(_)
+        | Command::GarbageDeleted(_)
+        | Command::UseKek(_)
+        | Command::RotateStreamKey(_)
+        | Command::KeyObjectDeleted(_)
+        | Command::SnapshotPublished(_)
+        | Command::EndRecoveryWindow(_)
+        | Command::DiscardEpoch(_)
+        | Command::SetWindowBase(_)
+        | Command::DeleteSubscription(_)
+        | Command::SetFeatureLevel(_)
+        | Command::SetIncarnation(_)
+        | Command::StartEpoch(_)
+        | Command::SetDrained(_)
+        | Command::SetWalBudgets(_)
+        | Command::SetTime(_) => (EntryClass::FreesSpace, 1),
+        Command::Trim(_)
+        | Command::Retain(_)
+        | Command::PageTrimmed(_)
+        | Command::ChunksReplaced(_)
+        | Command::LossesChecked(_)
+        | Command::AcceptLoss(_)
+        | Command::RemoveProducers(_)
+        | Command::SweepAdvanced(_) => (EntryClass::Trim, 1),
+        Command::CreateStream(_)
+        | Command::PutStream(_)
+        | Command::InitProducer(_)
+        | Command::ChangeCursors(_)
+        | Command::RememberPositions(_)
+        | Command::PutSubscription(_) => (EntryClass::AddsData, 1),
     }
+}
 
+impl EntryClass {
     /// Returns how many sixteenths of the reserve an entry of this class must leave unused.
     fn reserved_sixteenths(self) -> u64 {
         match self {
@@ -109,31 +121,16 @@ impl EntryClass {
 /// not even serve reads.
 #[derive(Default)]
 pub(super) struct ProposalGate {
-    appends: UnflushedEntries,
-    small_appends: UnflushedEntries,
-    commands: UnflushedEntries,
+    /// The entries that may be unflushed, oldest first.
+    unflushed: VecDeque<UnflushedEntry>,
+    unflushed_bytes: u64,
 }
 
-/// The entries of one kind that may be unflushed.
-#[derive(Default)]
-struct UnflushedEntries {
-    /// The number and the bytes of each entry, oldest first.
-    entries: VecDeque<(u64, u64)>,
-    /// The bytes of all entries.
+struct UnflushedEntry {
+    lane: Lane,
+    number: u64,
     bytes: u64,
-}
-
-impl UnflushedEntries {
-    fn push(&mut self, number: u64, bytes: u64) {
-        self.entries.push_back((number, bytes));
-        self.bytes += bytes;
-    }
-
-    fn remove_upto(&mut self, upto: u64) {
-        while let Some((_, bytes)) = self.entries.pop_front_if(|(number, _)| *number <= upto) {
-            self.bytes -= bytes;
-        }
-    }
+    tenants: BTreeSet<Tenant>,
 }
 
 /// Whether work fits in the log.
@@ -147,62 +144,68 @@ pub(super) enum CapacityCheck {
 }
 
 impl ProposalGate {
-    /// Records that an entry was proposed.
-    pub(super) fn record(&mut self, lane: Lane, number: u64, len_bytes: usize) {
-        let bytes = len_bytes as u64;
-        match lane {
-            Lane::Appends => self.appends.push(number, bytes),
-            Lane::SmallAppends => self.small_appends.push(number, bytes + PADDING_BYTES),
-            Lane::Commands => self.commands.push(number, bytes + PADDING_BYTES),
-        }
+    /// Records that an entry was proposed, with appends of these tenants.
+    pub(super) fn record(&mut self, lane: Lane, number: u64, len: u64, tenants: BTreeSet<Tenant>) {
+        let bytes = len + u64::from(lane != Lane::Appends) * PADDING_BYTES;
+        self.unflushed_bytes += bytes;
+        self.unflushed.push_back(UnflushedEntry {
+            lane,
+            number,
+            bytes,
+            tenants,
+        });
     }
 
     /// Records that all entries up to number `upto` are flushed.
     pub(super) fn flushed(&mut self, upto: u64) {
-        self.appends.remove_upto(upto);
-        self.small_appends.remove_upto(upto);
-        self.commands.remove_upto(upto);
+        while let Some(entry) = self.unflushed.pop_front_if(|it| it.number <= upto) {
+            self.unflushed_bytes -= entry.bytes;
+        }
+    }
+
+    /// Returns the number and the bytes of a lane's unflushed entries.
+    fn load(&self, lane: Lane) -> (usize, u64) {
+        let entries = self.unflushed.iter().filter(|it| it.lane == lane);
+        entries.fold((0, 0), |(count, bytes), it| (count + 1, bytes + it.bytes))
     }
 
     /// Returns the lane that is open for appends. A shared log takes only one large entry, so that a
     /// small append waits for at most one large block.
-    pub(super) fn append_lane(&self, is_shared: bool) -> Option<Lane> {
-        let entries_max = if is_shared { 1 } else { UNFLUSHED_APPENDS_MAX };
-        if self.appends.entries.len() < entries_max {
-            return Some(Lane::Appends);
+    ///
+    /// No entry is built while a small one is in flight and unflushed. It would be synced no sooner,
+    /// and the appends that arrive until then would miss that sync.
+    pub(super) fn append_lane(&self, is_shared: bool, is_in_flight: bool) -> Option<Lane> {
+        let (count, bytes) = self.load(Lane::Appends);
+        if count > 0 && is_shared {
+            let has_space = self.load(Lane::SmallAppends).1 < UNFLUSHED_SMALL_BYTES_MAX;
+            return has_space.then_some(Lane::SmallAppends);
         }
-        let has_small_space = self.small_appends.bytes < UNFLUSHED_SMALL_BYTES_MAX;
-        (is_shared && has_small_space).then_some(Lane::SmallAppends)
+        let is_collecting = count > 0 && is_in_flight && bytes <= SMALL_ENTRY_BYTES as u64;
+        (count < UNFLUSHED_APPENDS_MAX && !is_collecting).then_some(Lane::Appends)
+    }
+
+    /// Returns the tenants that are in two unflushed entries. They get no further small one.
+    pub(super) fn busy_tenants(&self) -> BTreeSet<Tenant> {
+        let mut seen = BTreeSet::new();
+        let tenants = self.unflushed.iter().flat_map(|it| &it.tenants);
+        tenants.filter(|it| !seen.insert(*it)).cloned().collect()
     }
 
     pub(super) fn takes_commands(&self) -> bool {
-        self.commands.bytes < UNFLUSHED_COMMAND_BYTES_MAX
+        self.load(Lane::Commands).1 < UNFLUSHED_COMMAND_BYTES_MAX
     }
 
-    pub(super) fn fits_append(&self, len_bytes: usize, log: AvailableSpace) -> CapacityCheck {
-        self.fits(EntryClass::AddsData, len_bytes, log)
-    }
-
-    pub(super) fn fits_command(&self, command: &Command, log: AvailableSpace) -> CapacityCheck {
-        let class = EntryClass::of(command);
-        if class == EntryClass::Bootstrap {
-            CapacityCheck::Fits
-        } else {
-            self.fits(class, command.encoded_len(), log)
-        }
-    }
-
-    fn fits(&self, class: EntryClass, len_bytes: usize, log: AvailableSpace) -> CapacityCheck {
+    pub(super) fn fits(&self, class: EntryClass, len: usize, log: AvailableSpace) -> CapacityCheck {
         let reserved_bytes = log.reserve_bytes / 16 * class.reserved_sixteenths();
         let bytes = if class == EntryClass::AddsData {
             log.append_bytes
         } else {
             log.bytes
         };
-        let unflushed = self.appends.bytes + self.small_appends.bytes + self.commands.bytes;
-        if unflushed + len_bytes as u64 + reserved_bytes <= bytes {
+        let needed_bytes = self.unflushed_bytes + len as u64 + reserved_bytes;
+        if needed_bytes <= bytes || class == EntryClass::Bootstrap {
             CapacityCheck::Fits
-        } else if log.is_exhausted && unflushed == 0 {
+        } else if log.is_exhausted && self.unflushed_bytes == 0 {
             CapacityCheck::LogFull
         } else {
             CapacityCheck::FitsLater
@@ -228,17 +231,41 @@ mod tests {
 
     /// Checks appends of `len` bytes, and of one more.
     fn edge(gate: &ProposalGate, len: usize, log: AvailableSpace) -> [CapacityCheck; 2] {
-        [len, len + 1].map(|len| gate.fits_append(len, log))
+        [len, len + 1].map(|len| gate.fits(EntryClass::AddsData, len, log))
+    }
+
+    fn fits_command(gate: &ProposalGate, command: &Command, log: AvailableSpace) -> CapacityCheck {
+        gate.fits(class_and_level(command).0, command.encoded_len(), log)
+    }
+
+    #[test]
+    fn second_entry_follows_only_a_large_or_committed_one() {
+        for (extra_bytes, is_in_flight, expected) in [
+            (0, true, None),
+            (1, true, Some(Lane::Appends)),
+            (0, false, Some(Lane::Appends)),
+        ] {
+            let mut gate = ProposalGate::default();
+            gate.record(
+                Lane::Appends,
+                1,
+                SMALL_ENTRY_BYTES as u64 + extra_bytes,
+                BTreeSet::new(),
+            );
+            assert_eq!(gate.append_lane(false, is_in_flight), expected);
+            gate.record(Lane::Appends, 2, 1, BTreeSet::new());
+            assert_eq!(gate.append_lane(false, is_in_flight), None);
+        }
     }
 
     #[test]
     fn append_waits_for_flushes_and_pending_segments() {
         let mut gate = ProposalGate::default();
         assert_eq!(edge(&gate, 100, log(180, true)), [Fits, LogFull]);
-        gate.record(Lane::Appends, 7, 60);
+        gate.record(Lane::Appends, 7, 60, BTreeSet::new());
         assert_eq!(edge(&gate, 40, log(180, true)), [Fits, FitsLater]);
-        gate.record(Lane::Appends, 8, 10);
-        assert_eq!(gate.append_lane(false), None);
+        gate.record(Lane::Appends, 8, 10, BTreeSet::new());
+        assert_eq!(gate.append_lane(false, true), None);
         assert!(gate.takes_commands());
         assert_eq!(edge(&gate, 30, log(180, true)), [Fits, FitsLater]);
         gate.flushed(7);
@@ -251,33 +278,33 @@ mod tests {
     #[test]
     fn unflushed_commands_are_limited_by_bytes_and_hold_up_no_append() {
         let mut gate = ProposalGate::default();
-        (1..256).for_each(|number| gate.record(Lane::Commands, number, 0));
+        (1..256).for_each(|number| gate.record(Lane::Commands, number, 0, BTreeSet::new()));
         assert!(gate.takes_commands());
-        gate.record(Lane::Commands, 256, 0);
+        gate.record(Lane::Commands, 256, 0, BTreeSet::new());
         assert!(!gate.takes_commands());
-        assert_eq!(gate.append_lane(false), Some(Lane::Appends));
+        assert_eq!(gate.append_lane(false, true), Some(Lane::Appends));
         let log = log(UNFLUSHED_COMMAND_BYTES_MAX + 180, true);
         assert_eq!(edge(&gate, 100, log), [Fits, FitsLater]);
         gate.flushed(256);
-        gate.record(Lane::Commands, 257, (1 << 20) - 4097);
+        gate.record(Lane::Commands, 257, (1 << 20) - 4097, BTreeSet::new());
         assert!(gate.takes_commands());
         gate.flushed(u64::MAX);
-        gate.record(Lane::Commands, 1, (1 << 20) - 4096);
+        gate.record(Lane::Commands, 1, (1 << 20) - 4096, BTreeSet::new());
         assert!(!gate.takes_commands());
     }
 
     #[test]
     fn shared_log_takes_one_large_entry_and_small_ones_beside_it() {
         let mut gate = ProposalGate::default();
-        gate.record(Lane::Appends, 1, 1 << 20);
+        gate.record(Lane::Appends, 1, 1 << 20, BTreeSet::new());
         for number in 2..=65 {
-            assert_eq!(gate.append_lane(true), Some(Lane::SmallAppends));
-            gate.record(Lane::SmallAppends, number, 0);
+            assert_eq!(gate.append_lane(true, true), Some(Lane::SmallAppends));
+            gate.record(Lane::SmallAppends, number, 0, BTreeSet::new());
         }
-        assert_eq!(gate.append_lane(true), None);
+        assert_eq!(gate.append_lane(true, true), None);
         assert!(gate.takes_commands());
         gate.flushed(1);
-        assert_eq!(gate.append_lane(true), Some(Lane::Appends));
+        assert_eq!(gate.append_lane(true, true), Some(Lane::Appends));
     }
 
     #[test]
@@ -292,7 +319,7 @@ mod tests {
         ];
         let reserve_left = commands.map(|command| {
             let least =
-                (0..=100).find(|bytes| gate.fits_command(&command, log(*bytes, true)) == Fits);
+                (0..=100).find(|bytes| fits_command(&gate, &command, log(*bytes, true)) == Fits);
             least.unwrap().saturating_sub(command.encoded_len() as u64)
         });
         assert_eq!(reserve_left, [80, 75, 65, 20, 0]);
@@ -307,6 +334,6 @@ mod tests {
         let gate = ProposalGate::default();
         assert_eq!(edge(&gate, 10, log), [Fits, LogFull]);
         let trim = Command::Trim(stored::Trim::default());
-        assert_eq!(gate.fits_command(&trim, log), Fits);
+        assert_eq!(fits_command(&gate, &trim, log), Fits);
     }
 }

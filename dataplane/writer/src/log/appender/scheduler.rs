@@ -13,7 +13,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use std::{iter, mem};
 
@@ -21,20 +21,20 @@ use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, Records, StreamId};
 use pyramid_state::entry::{self, Append, Entry, Stamp};
-use pyramid_state::{AppendOutcome, Ledger, StateChange, Tenant};
+use pyramid_state::{AppendOutcome, StateChange, Tenant};
 use pyramid_wal::{AvailableSpace, WalUsage};
 use tokio::time::Instant;
 
 use super::conditions::{Condition, Conditions, ProposedAppend, Verdict};
 use super::fair_queue::FairQueue;
-use super::gate::{CapacityCheck, Lane, PADDING_BYTES, ProposalGate, UNFLUSHED_APPENDS_MAX};
-use super::{AppenderFailure, SessionStream, feature_level};
+use super::gate::{
+    CapacityCheck, EntryClass, Lane, PADDING_BYTES, ProposalGate, SMALL_ENTRY_BYTES,
+    class_and_level,
+};
+use super::{AppenderFailure, SessionStream};
 use crate::log::admission::{Permit, duration_at};
 use crate::metrics::ConditionResult;
 use crate::pool::amount;
-
-/// The size of an entry with which small appends pass the appends that wait.
-const SMALL_ENTRY_BYTES: usize = 64 << 10;
 
 /// A record of a stream that uses conditions counts as this much larger, because its key is indexed
 /// on the Raft thread. An entry thus has at most 4,096 such keys.
@@ -118,13 +118,9 @@ pub(super) struct Scheduler<A, C> {
     arrivals: u64,
     command: Option<(Command, C)>,
     is_turn_of_commands: bool,
-    gate: ProposalGate,
+    pub(super) gate: ProposalGate,
     conditions: Conditions,
     throttle: Throttle,
-    /// The number of unflushed entries in which each tenant has appends.
-    unflushed: Ledger,
-    /// The entry numbers for `unflushed`, oldest first.
-    unflushed_entries: VecDeque<(u64, Tenant)>,
     last_tenant: Option<Tenant>,
     shared_until: Option<Instant>,
 }
@@ -141,8 +137,6 @@ impl<A, C> Scheduler<A, C> {
             gate: ProposalGate::default(),
             conditions: Conditions::new(),
             throttle: Throttle::default(),
-            unflushed: Ledger::default(),
-            unflushed_entries: VecDeque::new(),
             last_tenant: None,
             shared_until: None,
         }
@@ -161,13 +155,9 @@ impl<A, C> Scheduler<A, C> {
     }
 
     /// Returns the kind of entry that appends can get before the next flush.
-    pub(super) fn append_lane(&self, now: Instant) -> Option<Lane> {
+    pub(super) fn append_lane(&self, now: Instant, is_in_flight: bool) -> Option<Lane> {
         let is_shared = self.shared_until.is_some_and(|until| now < until);
-        self.gate.append_lane(is_shared)
-    }
-
-    pub(super) fn has_space_for_appends(&self, space: AvailableSpace) -> bool {
-        self.gate.fits_append(0, space) == CapacityCheck::Fits
+        self.gate.append_lane(is_shared, is_in_flight)
     }
 
     /// Returns whether a command may be pushed. The scheduler holds only the next one.
@@ -228,7 +218,7 @@ impl<A, C> Scheduler<A, C> {
         };
         let has_command = self.command.is_some() && self.gate.takes_commands();
         if !(has_command && self.is_turn_of_commands)
-            && let Some(lane) = self.append_lane(log.now)
+            && let Some(lane) = self.append_lane(log.now, log.has_entries_in_flight)
         {
             self.pack_appends(lane, log, &mut decision);
             let waits_for_space = lane == Lane::Appends && self.has_front();
@@ -244,7 +234,10 @@ impl<A, C> Scheduler<A, C> {
     }
 
     fn decide_command(&mut self, command: Command, reply: C, log: &LogStatus<'_>) -> Step<A, C> {
-        if let Err(failure) = feature_level::check(&command, log.feature_level) {
+        let (class, required) = class_and_level(&command);
+        let level = log.feature_level;
+        if level < required {
+            let failure = AppenderFailure::FeatureLevelTooLow { level, required };
             return Step::RefuseCommand(reply, failure);
         }
         // The appends that a drain refuses must break their sessions before it is undone.
@@ -252,7 +245,7 @@ impl<A, C> Scheduler<A, C> {
         let fit = if matches!(command, Command::SetDrained(_)) && log.has_entries_in_flight {
             CapacityCheck::FitsLater
         } else {
-            self.gate.fits_command(&command, log.space)
+            self.gate.fits(class, command.encoded_len(), log.space)
         };
         match fit {
             CapacityCheck::Fits => self.command_entry(log.stamp, command, reply),
@@ -267,8 +260,9 @@ impl<A, C> Scheduler<A, C> {
     /// Makes a command the next entry, without any check.
     pub(super) fn command_entry(&mut self, stamp: Stamp, command: Command, reply: C) -> Step<A, C> {
         let payload = Entry::Control { stamp, command }.encode();
+        let len = payload.len() as u64;
         self.gate
-            .record(Lane::Commands, stamp.number, payload.len());
+            .record(Lane::Commands, stamp.number, len, BTreeSet::new());
         Step::Command(payload, reply)
     }
 
@@ -277,12 +271,14 @@ impl<A, C> Scheduler<A, C> {
         let mut replies = Vec::new();
         let mut data_len = 0;
         let mut cost = 0;
-        while let Some(mut next) = self.pop(lane, entry::batch_len(appends.len(), cost), log.now) {
+        let busy = self.gate.busy_tenants();
+        while let Some(mut next) =
+            self.pop(lane, &busy, entry::batch_len(appends.len(), cost), log.now)
+        {
             let next_len = data_len + next.append.plain_len();
             let next_cost = cost + next.append.plain_len() + self.key_cost(&next);
-            let fit = self
-                .gate
-                .fits_append(entry::batch_len(appends.len(), next_len), log.space);
+            let entry_len = entry::batch_len(appends.len(), next_len);
+            let fit = self.gate.fits(EntryClass::AddsData, entry_len, log.space);
             let fits_entry = entry::fits_one_entry(appends.len() + 1, next_cost);
             let failure = if next.reply.session.is_broken() {
                 AppenderFailure::SessionBroken
@@ -320,27 +316,30 @@ impl<A, C> Scheduler<A, C> {
         if appends.is_empty() {
             return;
         }
-        let number = log.stamp.number;
         let payload = entry::encode_appends(log.stamp, appends);
-        self.gate.record(lane, number, payload.len());
-        let tenants = replies.iter().map(|(_, reply)| &reply.permit.tenant);
-        for tenant in tenants.collect::<BTreeSet<_>>() {
-            self.unflushed.add(tenant, 1);
-            self.unflushed_entries.push_back((number, tenant.clone()));
-        }
+        let tenants = replies.iter().map(|(_, it)| it.permit.tenant.clone());
+        let len = payload.len() as u64;
+        self.gate
+            .record(lane, log.stamp.number, len, tenants.collect());
         self.is_turn_of_commands = true;
         decision.step = Step::Appends(payload, replies);
     }
 
     /// Returns the next append for an entry that has `entry_cost` so far.
-    fn pop(&mut self, lane: Lane, entry_cost: usize, now: Instant) -> Option<WaitingAppend<A>> {
+    fn pop(
+        &mut self,
+        lane: Lane,
+        busy: &BTreeSet<Tenant>,
+        entry_cost: usize,
+        now: Instant,
+    ) -> Option<WaitingAppend<A>> {
         if lane == Lane::Appends && self.has_front() {
             return self.deferred.pop_first().map(|(_, waiting)| waiting);
         }
         self.queue.pop(|tenant, cost| {
             let fits_lane = lane == Lane::Appends
                 || (entry_cost + cost <= SMALL_ENTRY_BYTES
-                    && self.unflushed.get(tenant) < UNFLUSHED_APPENDS_MAX
+                    && !busy.contains(tenant)
                     && front(&self.deferred, &self.conditions)
                         .all(|it| it.reply.permit.tenant != *tenant));
             fits_lane && self.throttle.ready_at(tenant).is_none_or(|at| at <= now)
@@ -379,11 +378,13 @@ impl<A, C> Scheduler<A, C> {
             return true;
         }
         let padding_bytes = if is_first { amount(PADDING_BYTES) } else { 0 };
-        let Ok(free_bytes) = permit.charge_wal(padding_bytes, log.usage) else {
+        let bytes = permit.wal_bytes + padding_bytes;
+        let tenant = &permit.tenant;
+        let Ok(free_bytes) = permit.admission.charge_wal(tenant, bytes, log.usage) else {
             return false;
         };
         self.throttle
-            .charge(&permit.tenant, permit.wal_bytes, rate(free_bytes), log.now);
+            .charge(tenant, permit.wal_bytes, rate(free_bytes), log.now);
         true
     }
 
@@ -393,14 +394,6 @@ impl<A, C> Scheduler<A, C> {
         let throttled = tenants.filter_map(|tenant| self.throttle.ready_at(tenant));
         let delayed = self.delayed.keys().next().map(|(due, _)| *due);
         throttled.chain(delayed).filter(|at| *at > now).min()
-    }
-
-    /// Records that all entries up to number `upto` are flushed.
-    pub(super) fn flushed(&mut self, upto: u64) {
-        self.gate.flushed(upto);
-        while let Some((_, tenant)) = self.unflushed_entries.pop_front_if(|(at, _)| *at <= upto) {
-            self.unflushed.remove(&tenant, 1);
-        }
     }
 
     /// Records the outcome of the oldest append in flight.
@@ -424,7 +417,7 @@ impl<A, C> Scheduler<A, C> {
     /// Forgets all entries and keys, because entry numbers may restart and outcomes may be missing.
     /// The next decision must wait until no entry is in flight.
     pub(super) fn reset(&mut self) {
-        self.flushed(u64::MAX);
+        self.gate.flushed(u64::MAX);
         self.conditions.clear();
     }
 

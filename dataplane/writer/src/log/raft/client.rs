@@ -36,7 +36,7 @@ use pyramid_protocol::pb::v1::{self as pb, RaftHeader, ReplicaId};
 use pyramid_runtime::net::{self, Connect};
 use pyramid_runtime::text::error_chain;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -92,17 +92,21 @@ pub(crate) fn health_service_name(node_id: u64) -> String {
 #[derive(Clone)]
 pub(super) struct ClientFactory {
     peers: Arc<Peers>,
+    /// The index of the last entry in this replica's log.
+    appended: watch::Receiver<u64>,
     pool: Arc<ConnectionPool>,
 }
 
 impl ClientFactory {
     pub(super) fn new(
         peers: Arc<Peers>,
+        appended: watch::Receiver<u64>,
         connect: Option<Arc<dyn Connect>>,
         thread: &RaftThread,
     ) -> Self {
         Self {
             peers,
+            appended,
             pool: Arc::new(ConnectionPool::new(connect, thread)),
         }
     }
@@ -604,6 +608,7 @@ struct AppendPipeline<'s> {
     requests: Option<mpsc::Sender<pb::AppendEntriesRequest>>,
     responses: BoxStream<'static, Result<pb::AppendEntriesResponse, Status>>,
     window: InflightWindow,
+    appended: watch::Receiver<u64>,
     /// A request that only announces a commit, and when to send it.
     delayed: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
     /// When the wait for the next response started.
@@ -640,6 +645,7 @@ impl<'s> AppendPipeline<'s> {
             requests: Some(requests),
             responses: call.try_flatten_stream().boxed(),
             window: InflightWindow::default(),
+            appended: client.factory.appended.clone(),
             delayed: None,
             waiting_since: Instant::now(),
             checked_at: Instant::now(),
@@ -661,8 +667,8 @@ impl<'s> AppendPipeline<'s> {
         if request.entries.is_empty() {
             self.window.record_commit();
             // The window withholds an acknowledgement until the next response. That delays no
-            // append if the whole log is committed.
-            if request.leader_commit >= request.prev_log_id {
+            // append if there is none to withhold, or if the whole log is committed.
+            if self.window.is_empty() || request.leader_commit >= request.prev_log_id {
                 self.delayed = Some((request, Instant::now() + COMMIT_DELAY));
                 return;
             }
@@ -735,6 +741,8 @@ impl<'s> AppendPipeline<'s> {
             let send_at = self.delayed.as_ref().map(|(_, at)| *at);
             let stalled_at = self.waiting_since + STALL_TIMEOUT;
             let check_at = self.waiting_since.max(self.checked_at) + SILENCE_CHECK_INTERVAL;
+            let sent_index = self.window.last_index();
+            let next = next_request(&mut self.input, &mut self.appended, sent_index);
             tokio::select! {
                 biased;
                 response = self.responses.next() => {
@@ -751,7 +759,7 @@ impl<'s> AppendPipeline<'s> {
                         (_, result) => return Ok(Some(result)),
                     }
                 }
-                request = self.input.next(), if is_open && self.window.has_space() => {
+                request = next, if is_open && self.window.has_space() => {
                     self.forward(request);
                 }
                 () = sleep_until(send_at.unwrap_or(self.waiting_since)), if send_at.is_some() => {
@@ -769,8 +777,24 @@ impl<'s> AppendPipeline<'s> {
     }
 }
 
+/// Returns openraft's next request. While the entries up to `sent_index` await their response, it asks
+/// only once the log has more. openraft would otherwise announce each commit in a request of its own,
+/// and the acknowledgement of those entries would wait for its response. This is cancel safe.
+async fn next_request<T>(
+    input: &mut BoxStream<'static, T>,
+    appended: &mut watch::Receiver<u64>,
+    sent_index: Option<u64>,
+) -> Option<T> {
+    if let Some(sent_index) = sent_index {
+        // This fails only once Raft has stopped, which also ends `input`.
+        drop(appended.wait_for(|index| *index > sent_index).await);
+    }
+    input.next().await
+}
+
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use pyramid_runtime::Threads;
     use pyramid_runtime::net::BoxIo;
 
@@ -803,6 +827,18 @@ mod tests {
         entries.ping(pb::PingRequest::default()).await.unwrap_err();
         control.ping(pb::PingRequest::default()).await.unwrap_err();
         assert_eq!(*connect.0.lock(), ["raft", "raft"]);
+    }
+
+    #[test]
+    fn unanswered_entries_are_followed_only_by_entries() {
+        let (_log, mut appended) = watch::channel(5);
+        let mut input = stream::repeat(()).boxed();
+        let is_asked = [None, Some(4), Some(5)].map(|sent_index| {
+            next_request(&mut input, &mut appended, sent_index)
+                .now_or_never()
+                .is_some()
+        });
+        assert_eq!(is_asked, [true, true, false]);
     }
 
     #[test]

@@ -508,7 +508,53 @@ fn count_fitting_entries(
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncWriteExt as _, DuplexStream};
+
     use super::*;
+
+    /// Returns the client's and the server's end of `count` connections to a Raft port.
+    async fn open_connections(
+        count: usize,
+        is_replica: bool,
+    ) -> Vec<(DuplexStream, AcceptedConnection)> {
+        let (pipes, accept) = net::pipes();
+        let mut port = Box::pin(incoming(Arc::new(accept), move |_| is_replica));
+        let mut connections = Vec::new();
+        for _ in 0..count {
+            let client = pipes.open(1 << 16).await.unwrap();
+            connections.push((client, port.next().await.unwrap().unwrap()));
+        }
+        connections
+    }
+
+    #[tokio::test]
+    async fn only_replicas_are_read_beyond_the_byte_limit() {
+        let limit = usize::try_from(REFUSED_BYTES_MAX).unwrap();
+        for (is_replica, expected) in [(false, limit), (true, limit + 1)] {
+            let (mut client, mut server) = open_connections(1, is_replica).await.remove(0);
+            client.write_all(&vec![0; limit + 1]).await.unwrap();
+            drop(client);
+            assert_eq!(server.read_to_end(&mut Vec::new()).await.unwrap(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn excess_refused_connection_closes_the_oldest() {
+        for (count, is_replica, expected) in [
+            (REFUSED_CONNECTIONS_MAX, false, vec![]),
+            (REFUSED_CONNECTIONS_MAX + 1, false, vec![0_usize]),
+            (REFUSED_CONNECTIONS_MAX + 1, true, vec![]),
+        ] {
+            let mut connections = open_connections(count, is_replica).await;
+            let mut closed = Vec::new();
+            for (index, (_, server)) in connections.iter_mut().enumerate() {
+                if server.write_all(b"x").await.is_err() {
+                    closed.push(index);
+                }
+            }
+            assert_eq!(closed, expected, "{count} {is_replica}");
+        }
+    }
 
     #[test]
     fn entry_contradicts_a_commit_if_terms_would_decrease() {

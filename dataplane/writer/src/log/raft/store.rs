@@ -120,6 +120,8 @@ pub(super) struct LogShared {
     /// Whether this replica is the only member. Any other leader must replicate during a flush.
     pub(super) is_single: AtomicBool,
     pub(super) flush_time: Mutex<FlushTime>,
+    /// The index of the entry that was appended last, whether it is flushed or not.
+    pub(super) appended: watch::Sender<u64>,
 }
 
 impl LogStore {
@@ -303,6 +305,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<wal::LogEntry> = entries.into_iter().map(to_wal).collect();
+        // The receivers run on this thread, and so only after openraft has recorded the append.
+        if let Some(last) = entries.last() {
+            self.shared.appended.send_replace(last.id.index);
+        }
         let stamp = entries
             .iter()
             .rev()

@@ -23,7 +23,8 @@ pub(super) struct InflightWindow(VecDeque<SentRequest>);
 struct SentRequest {
     len_bytes: usize,
     prev: Option<LogId>,
-    has_entries: bool,
+    /// The index of the last entry, if the request has any.
+    last_index: Option<u64>,
     /// Whether openraft's next request had no entries.
     is_followed_by_commit: bool,
 }
@@ -41,6 +42,11 @@ pub(super) enum Acknowledgement {
 impl InflightWindow {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the index of the newest request's last entry, if it has any.
+    pub(super) fn last_index(&self) -> Option<u64> {
+        self.0.back()?.last_index
     }
 
     /// Returns whether openraft may produce another request. One more may be waiting to be sent.
@@ -64,7 +70,10 @@ impl InflightWindow {
                 .map(|entry| entry.payload.len())
                 .sum(),
             prev: request.prev,
-            has_entries: !request.entries.is_empty(),
+            last_index: request
+                .entries
+                .last()
+                .map(|it| it.id.map_or(0, |id| id.index)),
             is_followed_by_commit: false,
         });
     }
@@ -77,7 +86,7 @@ impl InflightWindow {
             .filter(|request| request.is_followed_by_commit)
         {
             None => Acknowledgement::Full,
-            Some(request) if request.has_entries => Acknowledgement::UpTo(request.prev),
+            Some(request) if request.last_index.is_some() => Acknowledgement::UpTo(request.prev),
             Some(_) => Acknowledgement::Skip,
         }
     }

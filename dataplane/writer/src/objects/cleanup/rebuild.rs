@@ -26,7 +26,7 @@ use crate::objects::context::chunk_memory::ChunkContent;
 use crate::objects::context::error::{Error, within_timeout};
 use crate::objects::context::handle::ShipperHandle;
 use crate::objects::store::ChunkStore;
-use crate::objects::store::index::Section;
+use crate::objects::store::index::{READS_MAX, Section};
 
 /// The maximum bytes of entries that are read from the WAL at a time.
 const READ_BYTES_MAX: u64 = 1 << 20;
@@ -244,11 +244,14 @@ impl Rebuilder<'_> {
         }
         while let Some(ListedArchive { name, len }) = self.holder(index) {
             let key = chunks.names.archive(&name);
-            match archive::open(chunks, name, chunks.get_bytes(&key, len).await?).await {
-                Ok(archive) => return Ok(Some(archive)),
-                Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
-                Err(_) => self.exclude(name),
+            for _ in 0..READS_MAX {
+                match archive::open(chunks, name, chunks.get_bytes(&key, len).await?).await {
+                    Ok(archive) => return Ok(Some(archive)),
+                    Err(OpenError::Unsupported { .. }) => return Err(Error::Unsupported { key }),
+                    Err(_) => {}
+                }
             }
+            self.exclude(name);
         }
         Ok(None)
     }
@@ -266,6 +269,19 @@ impl Rebuilder<'_> {
 
     /// Returns the State of a snapshot with only this stream, unless it is gone or cannot be opened.
     async fn read_snapshot(&self, name: SnapshotName, len: u64) -> Result<Option<State>, Error> {
+        for _ in 0..READS_MAX {
+            if let Some(state) = self.read_snapshot_once(name, len).await? {
+                return Ok(Some(state));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_snapshot_once(
+        &self,
+        name: SnapshotName,
+        len: u64,
+    ) -> Result<Option<State>, Error> {
         let key = self
             .chunks
             .names

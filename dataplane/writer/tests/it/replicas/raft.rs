@@ -34,6 +34,28 @@ async fn append_takes_one_sync_on_each_slow_replica() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn appends_during_a_sync_are_committed_by_the_next() {
+    const SYNC_TIME: Duration = Duration::from_millis(100);
+    let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
+    sleep(SEVERAL_ELECTION_TIMEOUTS).await;
+    let leader = cluster.leader().await;
+    let mut session = cluster[leader].session().await;
+    for machine in &cluster.machines {
+        machine.disk.set_sync_time(SYNC_TIME);
+    }
+    let started = Instant::now();
+    for _ in 0..8 {
+        session.send(append("a", &["x"])).await;
+        sleep(SYNC_TIME / 10).await;
+    }
+    for _ in 0..8 {
+        session.response().await.unwrap();
+    }
+    let took = started.elapsed();
+    assert!(took < SYNC_TIME * 5 / 2, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn acknowledged_records_survive_each_leader() {
     let mut cluster = Cluster::with_stream_a(BASE_TASKS, &[]).await;
     let mut expected = Vec::new();

@@ -164,7 +164,7 @@ impl Model {
 
     /// Flushes and applies all entries. Every append gets the offset 0.
     fn commit(&mut self) {
-        self.scheduler.flushed(self.log.stamp.number - 1);
+        self.scheduler.gate.flushed(self.log.stamp.number - 1);
         self.log.has_entries_in_flight = false;
         let outcome = AppendOutcome::Appended(AppendPosition {
             first: Offset::START,
@@ -184,6 +184,34 @@ fn position(offset: u64) -> Position {
         epoch: 0,
         offset: Offset::new(offset),
     }
+}
+
+#[test]
+fn appends_that_arrive_during_a_sync_share_the_next() {
+    let mut model = Model::new();
+    for _ in 0..4 {
+        model.append("a", 1, &of_len(1_000));
+        model.entries();
+    }
+    assert_eq!(model.written, [0]);
+    model.scheduler.gate.flushed(1);
+    assert_eq!(model.entries(), [[1, 2, 3]]);
+}
+
+#[test]
+fn command_is_refused_only_below_its_level() {
+    let mut model = Model::new();
+    for level in 0..3 {
+        model.log.feature_level = level;
+        model.command(Command::SetTime(SetTime {}));
+        model.entries();
+    }
+    let failure = AppenderFailure::FeatureLevelTooLow {
+        level: 0,
+        required: 1,
+    };
+    assert_eq!(model.refused, [(0, failure)]);
+    assert_eq!(model.written, [1, 2]);
 }
 
 #[test]
@@ -271,7 +299,9 @@ fn indexed_keys_fill_an_entry_and_cannot_pass_as_small() {
     for count in [2_000, 2_000, 97, 256] {
         model.append("loud", 1, &keyed(count));
     }
-    assert_eq!(model.entries(), [[1, 2], [3, 4]]);
+    assert_eq!(model.entries(), [[1, 2]]);
+    model.commit();
+    assert_eq!(model.entries(), [[3, 4]]);
     model.commit();
     model.append("loud", 1, &keyed(1));
     assert_eq!(model.entries(), [[5]]);
