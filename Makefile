@@ -285,17 +285,17 @@ BENCH = $(abspath $(TARGET))/bench
 # PEERS= leaves out Kafka and NATS.
 PEERS := yes
 
-bench: PROGRAMS := pyramid pyramid-writer pyramid-pods
-bench: programs $(if $(PEERS),$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, and with BASELINE=DIR; ROWS="1 4" selects rows
+bench: PROGRAMS := pyramid pyramid-writer pyramid-pusher pyramid-pods
+bench: programs $(PYTHON) $(if $(PEERS),$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, and with BASELINE=DIR; ROWS="one batches" selects rows
 	$(require_go)
-	CGO_ENABLED=0 go build -C e2e/bench/load $(GO_FLAGS) -o $(BENCH)/pyramid-load .
+	CGO_ENABLED=0 go test -C e2e/bench/load $(GO_FLAGS) .
+	CGO_ENABLED=0 go build -C e2e/bench/load -buildvcs=false $(GO_FLAGS) -o $(BENCH)/pyramid-load .
 	$(CC) -O2 -Wall -o $(BENCH)/slow-sync e2e/bench/slow_sync.c
 	e2e/bench/measure.py --programs $(DIST) --load $(BENCH)/pyramid-load --slow-sync $(BENCH)/slow-sync \
-		--json $(TARGET)/performance.json $(BASELINE:%=--baseline %) \
-		$(if $(PEERS),--kafka $(KAFKA) --nats $(NATS_SERVER)) $(ROWS)
+		--json $(TARGET)/performance.json --profile $(PROFILE) $(BASELINE:%=--baseline %) $(BENCH_FLAGS) \
+		--python $(PYTHON)/bin/python $(if $(PEERS),--kafka $(KAFKA) --nats $(NATS_SERVER)) $(ROWS)
 
-bench-publish: ## run all rows of `make bench`, or repeat ROWS, and write the results into the documentation
-	$(MAKE) bench PEERS= ROWS="$(or $(ROWS),all)"
+bench-publish: bench ## run `make bench`, and write the results into the documentation
 	e2e/bench/table.py $(TARGET)/performance.json
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower

@@ -90,9 +90,9 @@ jobs:
         run: >-
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
           postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables
-      - name: Install Chromium and HAProxy
+      - name: Install Chromium, HAProxy and SQLite
         if: matrix.id == 'test'
-        run: sudo apt-get install --yes --no-install-recommends chromium haproxy
+        run: sudo apt-get install --yes --no-install-recommends chromium haproxy sqlite3
       - name: Install the packages of the local cluster
         if: matrix.id == 'cluster' || matrix.id == 'upgrade' || matrix.id == 'release'
         run: >-

@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cgroup import MemoryCgroup
-from systems import START_TIMEOUT, Cluster, Program, System, Tools, free_port
+from systems import START_TIMEOUT, Cluster, Program, System, Tools, free_port, processor_seconds
 
 MIB = 1 << 20
 PODS_PER_NODE, PODS_PER_SERVICE, SHARDS = 500, 25, 8
@@ -46,11 +46,6 @@ UNITS = {REFUSED: "", FAILED: "", ELECTIONS: "", IDLE_CORES: "cores", CHARGED: "
          OOM_KILLS: "", ROLLOUT: "s", KILLED: "s", SILENT: "s"}
 COUNTS = (REFUSED, FAILED, ELECTIONS, OOM_KILLS)
 GOALS = dict.fromkeys(COUNTS, 0) | {IDLE_CORES: 0.5, KILLED: 15, SILENT: 15}
-
-
-def processor_seconds(process):
-    fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 class Replica(Program):
@@ -122,7 +117,7 @@ class Node:
 class ManyPods(System):
     """Three replicas in cgroups, and the processes of the Pods."""
 
-    name, replicas = "Pyramid", 3
+    replicas = 3
     pods, memory_mib = 2_000, 2_048
 
     def program(self):
@@ -228,7 +223,7 @@ class ManyPods(System):
     def measure_idle(self, empty_bytes):
         time.sleep(SETTLE_SECONDS)
         leader = self.leader()
-        processes = [it.process for it in (leader, *self.nodes)]
+        processes = [it.process.pid for it in (leader, *self.nodes)]
         start, before = time.monotonic(), list(map(processor_seconds, processes))
         time.sleep(IDLE_SECONDS)
         cores = [(processor_seconds(it) - used) / (time.monotonic() - start) for it, used in zip(processes, before)]

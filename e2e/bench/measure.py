@@ -1,115 +1,122 @@
 #!/usr/bin/env python3
 """Benchmarks Pyramid against Kafka, NATS JetStream and another build of Pyramid.
 
-The medians are printed as Markdown tables. All runs are written to FILE, from which table.py updates
-docs/reference/performance.md. If FILE is from the same clean commit and baseline, its other rows are kept.
+Each result is printed and saved at once, and a failure does not stop the other rows. table.py publishes FILE.
+If FILE was measured with the same programs, generator and settings, the selected cells are replaced in it.
+Otherwise it becomes FILE.old.
 """
 
 import argparse
+import hashlib
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from peers import Kafka, Nats
-from rows import BASELINE, DEFAULT_GROUPS, GROUPS, OURS, PEERS, ROWS, medians
+from comparison import BY_PROCESS, SECONDS, PyramidWithPushers
+from peers import Kafka, Nats, SyncedNats
+from rows import BASELINE, COMPARISON, GROUPS, OURS, ROWS
 from summary import describe_machine, goals
 from systems import Tools
+from table import COLUMNS, markdown, table
 
 # Above this share of steal time, other virtual machines distort the figures, especially percentiles.
 STEAL_MAX = 0.01
+QUICK_SECONDS = 5
 
 
 class Recorder:
-    """Runs workloads, and saves the results after each run. A failure does not stop the other systems."""
+    """Runs the selected rows and columns, one system at a time."""
 
-    def __init__(self, results, file):
-        self.results, self.file, self.failures, self.baseline_failures = results, file, [], []
+    def __init__(self, results, arguments):
+        self.results, self.arguments, self.failures, self.start = results, arguments, [], time.monotonic()
 
-    def run(self, row, column, system):
-        # Otherwise the kernel would write the dirty pages of the previous run during this one.
-        os.sync()
-        stolen, start = stolen_seconds(), time.monotonic()
-        figures = row.measure(system)
-        entry = self.results["rows"][str(row.number)]
-        entry["steal"] = max(entry["steal"], round((stolen_seconds() - stolen) / (time.monotonic() - start), 3))
-        for name, value in figures.items():
-            entry["columns"].setdefault(column, {}).setdefault(name, []).append(round(value, 3))
-        self.save()
+    def log(self, text):
+        print(f"{time.monotonic() - self.start:5.0f} s  {text}", file=sys.stderr, flush=True)
 
-    def save(self):
-        self.file.write_text(json.dumps(self.results, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
+    def save(self, row, column, figures):
+        self.results["rows"].setdefault(row.name, {})[column] = figures
+        self.write()
 
-    def fail(self, what, error):
-        self.failures.append(what)
-        print(f"error: {what}: {type(error).__name__}: {error}", file=sys.stderr)
+    def clear(self, row, columns):
+        """Removes the selected ones of these cells, so that a run that fails or is stopped leaves no earlier figure."""
+        cells = self.results["rows"].get(row.name, {})
+        for column in set(columns) & set(self.arguments.columns):
+            cells.pop(column, None)
+        if not cells:
+            self.results["rows"].pop(row.name, None)
+        self.write()
 
-    def fail_baseline(self, row, error):
-        """An older build may be unable to do what a row asks. That is a result, and not an error."""
-        self.baseline_failures.append(row.number)
-        self.results["rows"][str(row.number)]["baseline_failed"] = True
-        self.save()
-        print(f"warning: row {row.number}, {BASELINE}: {type(error).__name__}: {error}", file=sys.stderr)
+    def write(self):
+        if file := self.arguments.json:
+            part = Path(f"{file}.part")
+            part.write_text(json.dumps(self.results, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
+            part.replace(file)
 
-    def run_in_rotation(self, row, contestants):
-        """Each run has a new server. The rotation spreads background noise evenly."""
-        for run in range(row.runs):
-            for column, (system, tools) in contestants.items():
-                if run >= row.runs_for(column) or column == BASELINE and row.number in self.baseline_failures:
-                    continue
-                try:
-                    with system(tools) as running:
-                        self.run(row, column, running)
-                except Exception as error:
-                    if column == BASELINE:
-                        self.fail_baseline(row, error)
-                    else:
-                        self.fail(f"row {row.number}, {column}", error)
-
-    def run_on_one_start(self, rows, system, tools):
-        """Only the failures of measured runs count."""
+    @contextmanager
+    def attempt(self, rows, columns):
+        """After an error, marks those of the cells as failed that have no result."""
         try:
-            with system(tools) as running:
-                for column in running.columns():
-                    # All rows warm up first. The first sync of a stream is slower, and row 1 reaches only some streams.
-                    for row in rows:
-                        with suppress(Exception):
-                            row.measure(running)
-                    for row in rows:
-                        try:
-                            for _ in range(row.runs_for(column)):
-                                self.run(row, column, running)
-                        except Exception as error:
-                            self.fail(f"row {row.number}, {column}", error)
+            yield
         except Exception as error:
-            self.fail(f"the start of {system.name}", error)
+            self.failures.append(f"{' '.join(it.name for it in rows)} ({' '.join(columns)})")
+            self.log(f"error: {self.failures[-1]}: {type(error).__name__}: {error}")
+            for row in rows:
+                for column in columns:
+                    self.save(row, column, self.results["rows"].get(row.name, {}).get(column, {"failed": True}))
 
-    def run_group(self, rows, tools, baseline):
-        """Only one system runs at a time."""
-        def can_run(system):
-            return tools.kafka if issubclass(system, Kafka) else tools.nats if issubclass(system, Nats) else True
-        for row in rows:
-            self.results["rows"][str(row.number)] = {"title": row.title, "steal": 0, "columns": {}}
-            contestants = {it.name: (it, tools) for it in row.systems if can_run(it) and not it.is_reused}
-            if baseline:
-                contestants[BASELINE] = (row.systems[0], replace(tools, pyramid=baseline / "pyramid"))
-            with timed(f"row {row.number}"):
-                self.run_in_rotation(row, contestants)
-        for system in dict.fromkeys(it for row in rows for it in row.systems if can_run(it) and it.is_reused):
-            with timed(system.name):
-                self.run_on_one_start([row for row in rows if system in row.systems], system, tools)
+    def run(self, row, column, subject):
+        if not self.arguments.quick:
+            # Otherwise the kernel would write the dirty pages of the previous row during this one.
+            os.sync()
+        stolen, start = stolen_seconds(), time.monotonic()
+        figures = row.measure(subject)
+        steal, by_process = (stolen_seconds() - stolen) / (time.monotonic() - start), figures.pop(BY_PROCESS, None)
+        self.save(row, column, {name: round(value, 3) for name, value in (figures | {"steal": steal}).items()})
+        self.log(f"{row.name} ({column}): " + "; ".join(f"{it} {row.format(it, figures[it])}" for it in row.units if it in figures))
+        if by_process:
+            self.log("    µs per record: " + ", ".join(f"{name} {value:,.1f}" for name, value in by_process.items()))
+        if steal > STEAL_MAX:
+            self.log(f"    warning: {steal:.1%} steal time")
 
+    def run_alone(self, row, column, tools):
+        if column in self.arguments.columns:
+            with self.attempt([row], [column]):
+                self.run(row, column, tools)
 
-@contextmanager
-def timed(what):
-    start = time.monotonic()
-    yield
-    print(f"{what} took {time.monotonic() - start:.0f} s", file=sys.stderr)
+    def compare(self, rows, setup, tools, prefix):
+        """One cluster serves all its columns. Many streams come last, because even idle ones cost CPU time."""
+        modes = {prefix + it: it for it in setup.warm_up_seconds if prefix + it in self.arguments.columns}
+        if not rows or not modes:
+            return
+        with self.attempt(rows, modes), setup(tools) as system:
+            for streams in sorted({1, *(row.streams for row in rows)}):
+                for column, mode in modes.items():
+                    self.run_column([row for row in rows if row.streams == streams], column, system, mode, streams)
+
+    def run_column(self, rows, column, system, mode, streams):
+        """The rows share a client, which is replaced after a failure."""
+        pending, needs_warm_up = list(rows), streams == 1 and not self.arguments.quick
+        while pending or needs_warm_up:
+            is_connected = False
+            with self.attempt(pending, [column]), system.connect(mode, streams, self.arguments.seconds) as client:
+                is_connected = True
+                if needs_warm_up:
+                    needs_warm_up = False
+                    self.results["warm_up"][column] = client.warm_up(mode)
+                    self.log(f"warm-up ({column}): {self.results['warm_up'][column]}")
+                while pending and client.is_usable:
+                    row = pending.pop(0)
+                    with self.attempt([row], [column]):
+                        self.run(row, column, client)
+            if not is_connected:
+                return
 
 
 def stolen_seconds():
@@ -128,12 +135,26 @@ def checkout_commit():
         return None
 
 
-def earlier_rows(file, results):
-    """Returns the rows in the file if they were measured with the same programs."""
-    if not file.exists() or not results["commit"] or results["commit"].endswith("-dirty"):
-        return {}
-    earlier = json.loads(file.read_text(encoding="utf-8"))
-    return earlier["rows"] if all(earlier.get(key) == results[key] for key in ("commit", "baseline")) else {}
+def digest(directory, *others):
+    """Identifies a build, also one of a checkout with local changes."""
+    programs = (directory / it for it in ("pyramid", "pyramid-writer", "pyramid-pusher"))
+    return hashlib.sha256(b"".join(it.read_bytes() for it in (*programs, *others))).hexdigest()[:16]
+
+
+def open_results(arguments, tools):
+    """Returns the results that this run continues, or empty ones."""
+    results, file = {"warm_up": {}, "rows": {}}, arguments.json
+    if not file:
+        return results
+    machine, baseline = describe_machine(tools), arguments.baseline and digest(arguments.baseline)
+    settings = {"programs": digest(arguments.programs, tools.load), "seconds": arguments.seconds, "is_quick": arguments.quick}
+    if file.exists():
+        earlier = json.loads(file.read_text(encoding="utf-8"))
+        if (settings.items() <= earlier.items() and len({baseline, earlier["baseline"]} - {None}) < 2
+                and all(earlier["machine"][it] == machine[it] for it in ("cpu", "cores"))):
+            return earlier | {"baseline": baseline or earlier["baseline"]}
+        file.replace(f"{file}.old")
+    return {"commit": arguments.commit, "profile": arguments.profile, **settings, "baseline": baseline, "machine": machine} | results
 
 
 def print_line(values):
@@ -145,71 +166,76 @@ def print_header(titles):
     print_line(["---"] * len(titles))
 
 
-def print_group(results, rows):
-    """A speedup below 1 means that Pyramid is worse than the baseline."""
-    def ratio(speedup):
-        return f"{speedup:.2f}" if speedup else ""
-    print_header(["#", "workload", OURS, BASELINE, "speedup", *PEERS])
-    for row in rows:
-        for name in row.units:
-            values = medians(results, row, name)
-            ours, baseline, *peers = (row.format(name, values.get(title)) for title in (OURS, BASELINE, *PEERS))
-            if results["rows"][str(row.number)].get("baseline_failed"):
-                baseline = f"{baseline}, then failed" if baseline else "failed"
-            print_line([row.number, f"{row.title}: {name}", ours, baseline,
-                        ratio(row.speedup(name, values.get(OURS), values.get(BASELINE))), *peers])
-    for row in rows:
-        if (steal := results["rows"][str(row.number)]["steal"]) > STEAL_MAX:
-            print(f"warning: a run of row {row.number} had {steal:.1%} steal time", file=sys.stderr)
-
-
 def parse_arguments():
     def path(text):
         return Path(text).resolve()
 
     def rows(text):
-        if selected := ({str(row.number): [row] for row in ROWS} | GROUPS | {"all": ROWS}).get(text):
+        if selected := ({name: [row] for name, row in ROWS.items()} | GROUPS).get(text):
             return selected
-        raise argparse.ArgumentTypeError(f"choose 1 to {len(ROWS)}, {', '.join(GROUPS)} or all")
+        raise argparse.ArgumentTypeError(f"choose from {', '.join(GROUPS | ROWS)}")
+
+    def columns(text):
+        if set(text.split(",")) <= set(COLUMNS):
+            return text.split(",")
+        raise argparse.ArgumentTypeError(f"choose from {', '.join(COLUMNS)}")
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--programs", type=path, required=True, help="the directory with `pyramid`")
+    parser.add_argument("--programs", type=path, required=True, help="the directory with Pyramid's programs")
     parser.add_argument("--load", type=path, required=True, help="the program `pyramid-load`")
     parser.add_argument("--slow-sync", type=path, required=True, help="the program built from slow_sync.c")
     parser.add_argument("--nats", type=path, help="the program `nats-server`")
     parser.add_argument("--kafka", type=path, help="the directory with the JAR files of Kafka")
-    parser.add_argument("--baseline", type=path, metavar="DIR", help="also measure the `pyramid` in this directory")
-    parser.add_argument("--json", type=Path, metavar="FILE", default="performance.json")
-    parser.add_argument("rows", type=rows, nargs="*", metavar="ROW", default=[GROUPS[it] for it in DEFAULT_GROUPS],
-                        help=f"the number of a row, the name of a group, or `all`; by default {', '.join(DEFAULT_GROUPS)}")
-    return parser.parse_args()
+    # Resolving the link would leave the virtual environment.
+    parser.add_argument("--python", type=lambda it: Path(it).absolute(), default=sys.executable,
+                        help="an interpreter with the packages of the recipes; by default this one")
+    parser.add_argument("--baseline", type=path, metavar="DIR", help="also measure the programs in this directory")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="save the results in this file")
+    parser.add_argument("--commit", default=checkout_commit(), help="the commit of the programs; by default that of this checkout")
+    parser.add_argument("--profile", default="unknown", help="the build profile of the programs")
+    parser.add_argument("--seconds", type=float,
+                        help=f"the duration of a load of the comparison, which also scales its warm-up; by default {SECONDS}")
+    parser.add_argument("--quick", action="store_true", help=f"for tuning: no warm-up, and loads of {QUICK_SECONDS} s")
+    parser.add_argument("--columns", type=columns, default=list(COLUMNS), help=f"some of {','.join(COLUMNS)}")
+    parser.add_argument("rows", type=rows, nargs="*", metavar="ROW", default=list(GROUPS.values()),
+                        help=f"some of {', '.join(GROUPS | ROWS)}")
+    arguments = parser.parse_args()
+    arguments.seconds = arguments.seconds or (QUICK_SECONDS if arguments.quick else SECONDS)
+    return arguments
 
 
 def main():
-    arguments, start = parse_arguments(), time.monotonic()
-    numbers, baseline = {row.number for rows in arguments.rows for row in rows}, arguments.baseline
+    arguments = parse_arguments()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    rows = [row for row in ROWS.values() if any(row in it for it in arguments.rows)]
     with tempfile.TemporaryDirectory() as scratch:
         tools = Tools(arguments.programs / "pyramid", scratch, arguments.load, arguments.slow_sync, arguments.kafka,
-                      arguments.nats)
-        results = {"commit": checkout_commit(), "baseline": baseline and baseline.name, "machine": describe_machine(tools)}
-        results["rows"] = earlier_rows(arguments.json, results)
-        print(results["machine"], flush=True)
-        recorder = Recorder(results, arguments.json)
-        for group, rows in GROUPS.items():
-            if rows := [row for row in rows if row.number in numbers]:
-                print(f"\n{group}:\n", flush=True)
-                recorder.run_group(rows, tools, baseline)
-                print_group(results, rows)
-    if lines := list(goals(results)):
-        print()
-        print_header(["#", "goal", "measured", "required", "result"])
-        for line in lines:
-            print_line(line)
-    print(f"\nThe run took {(time.monotonic() - start) / 60:.0f} minutes.")
-    if recorder.baseline_failures:
-        print(f"The baseline failed in these rows: {', '.join(map(str, recorder.baseline_failures))}.")
+                      arguments.nats, arguments.python)
+        baseline = arguments.baseline and replace(tools, pyramid=arguments.baseline / "pyramid")
+        results, compared = open_results(arguments, tools), [row for row in rows if row in COMPARISON]
+        recorder = Recorder(results, arguments)
+        peers = ((SyncedNats, tools.nats), (Kafka, tools.kafka), (Nats, tools.nats))
+        clusters = [(PyramidWithPushers, tools, ""), *((setup, tools, "") for setup, program in peers if program)]
+        if baseline:
+            clusters.append((PyramidWithPushers, baseline, f"{BASELINE}-"))
+        columns = [prefix + mode for setup, _, prefix in clusters for mode in setup.warm_up_seconds]
+        columns += [OURS, BASELINE] if baseline else [OURS]
+        for row in rows:
+            recorder.clear(row, columns)
+        for cluster in clusters:
+            recorder.compare(compared, *cluster)
+        for row in rows:
+            if row not in compared:
+                recorder.run_alone(row, OURS, tools)
+                if baseline and row.has_baseline:
+                    recorder.run_alone(row, BASELINE, baseline)
+    if not arguments.quick:
+        for group in GROUPS.values():
+            if measured := [row for row in group if row.name in results["rows"]]:
+                print(f"\n{table(results, measured, COLUMNS)}")
+        print("\n" + markdown(["Goal", "Column", "Measured", "Required", "Result"], goals(results)))
     if recorder.failures:
-        sys.exit(f"these runs failed: {'; '.join(dict.fromkeys(recorder.failures))}")
+        sys.exit(f"these runs failed: {'; '.join(recorder.failures)}")
 
 
 if __name__ == "__main__":

@@ -2,21 +2,23 @@
 
 import os
 import subprocess
+from contextlib import suppress
+from pathlib import Path
 
-from systems import Cluster, Production, Program, System, free_port
+from comparison import Contestant
+from systems import Cluster, Program, free_port, processor_seconds
 
 # These are the options of the start scripts of Kafka, without JMX and the GC log.
 JVM_OPTIONS = ("-Xmx1G", "-Xms1G", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20",
                "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent",
                "-XX:MaxInlineLevel=15", "-Djava.awt.headless=true")
 CLUSTER_ID = "cHlyYW1pZC1iZW5jaG1hcg"
-# A new Kafka cluster is warmed up for this long per broker, in addition to the warm-up of each row.
-FIRST_WARM_UP_SECONDS = 20
-KAFKA_SYNCED, NATS_SYNCED, KAFKA_NOT_SYNCED = "Kafka, synced", "NATS, synced", "Kafka, not synced"
+# The JVMs are warm when their compilers together use less than this.
+COMPILING_CORES_MAX = 0.1
 
 
-class Peer(System):
-    """A system that `pyramid-load` drives. Its streams are created once, after the start."""
+class Peer(Contestant):
+    """A cluster whose servers share a self-signed certificate."""
 
     def program(self):
         self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(self.replicas)]
@@ -30,31 +32,21 @@ class Peer(System):
             directory.mkdir()
         return Cluster(list(self.programs(directories)))
 
-    def prepare(self):
-        self.create(self.streams)
-
-    def client(self):
-        return [self.tools.load, self.kind, ",".join(self.addresses)]
-
-    def append_once(self):
-        self.append(seconds=0)
-
-    def create(self, streams):
-        self.run("create", streams=streams)
-
-    def pids(self):
-        return [program.process.pid for program in self.server.programs]
-
 
 class Kafka(Peer):
     """A KRaft cluster whose first broker is also the controller. Syncing is a setting of the topic."""
 
-    name = "Kafka"
-    kind = "kafka"
-    is_reused = True
+    # The JVM compiles by the number of calls, so it warms up sooner without syncs.
+    warm_up_seconds = {"kafka-default": 170, "kafka-synced": 30}
+
+    def client_settings(self, load):
+        # OpenMessaging's driver lingers for 1 ms, and Kafka's own client for 5 ms.
+        return [{"linger_ms": it} for it in (0, 1, 5)]
 
     def programs(self, directories):
-        java, controller = ["java", *JVM_OPTIONS, "-cp", f"{self.tools.kafka}/*"], f"127.0.0.1:{free_port()}"
+        # A compiler thread that exits would take its CPU time with it.
+        java = ["java", *JVM_OPTIONS, "-XX:-UseDynamicNumberOfCompilerThreads", "-cp", f"{self.tools.kafka}/*"]
+        controller = f"127.0.0.1:{free_port()}"
         keystore = self.directory / "keystore.pem"
         keystore.write_text(self.key.read_text() + self.certificate.read_text())
         for number, (directory, address) in enumerate(zip(directories, self.addresses)):
@@ -74,10 +66,13 @@ class Kafka(Peer):
                 # The controller must not fence a broker whose heartbeat waits for a shared core.
                 "broker.session.timeout.ms": 600_000,
                 "log.dirs": directory / "data",
-            }
-            if self.sync_delay_us:
                 # A sync blocks its thread. By default, one thread syncs all partitions that follow a broker.
-                settings |= {"num.replica.fetchers": 4, "num.io.threads": 16}
+                "num.replica.fetchers": 4,
+                "num.io.threads": 16,
+                # There is only one group, with one member.
+                "offsets.topic.num.partitions": 1,
+                "group.initial.rebalance.delay.ms": 0,
+            }
             (directory / "server.properties").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
             command = [*java, "kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", "server.properties"]
             formatted = subprocess.run(command, cwd=directory, capture_output=True, text=True)
@@ -85,39 +80,46 @@ class Kafka(Peer):
                 raise RuntimeError(f"format the storage of Kafka:\n{formatted.stdout}{formatted.stderr}")
             yield Program(self.on_volume(*java, "kafka.Kafka", "server.properties"), "Kafka Server started", directory)
 
-    def prepare(self):
-        super().prepare()
-        # Many small appends without syncs are the quickest warm-up, because the JVM compiles by the number of calls.
-        self.append(producers=16, seconds=FIRST_WARM_UP_SECONDS * self.replicas)
+    def compiler_seconds(self):
+        seconds = 0
+        for pid in self.pids():
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with suppress(FileNotFoundError, ProcessLookupError):
+                    if "CompilerThre" in (thread / "comm").read_text():
+                        seconds += processor_seconds(f"{pid}/task/{thread.name}")
+        return seconds
 
-    def columns(self):
-        for title, self.kind in ((KAFKA_NOT_SYNCED, "kafka"), (KAFKA_SYNCED, "kafka-synced")):
-            yield title
-
-
-class KafkaInProduction(Production, Kafka):
-    """Three brokers, and a topic with a partition for each stream."""
+    def warm_up_round(self, run):
+        before = self.compiler_seconds()
+        seconds = run()
+        cores = (self.compiler_seconds() - before) / seconds
+        return cores < COMPILING_CORES_MAX, f"the JIT compilers used {cores:.2f} cores"
 
 
 class Nats(Peer):
-    """JetStream that acknowledges a record after it is synced to disk."""
+    """JetStream with its default, which syncs every two minutes."""
 
-    name = NATS_SYNCED
-    kind = "nats"
+    warm_up_seconds = {"nats-default": 30}
+    warm_up_seconds_min = 30
+    settings = ""
+
+    def client_settings(self, load):
+        return [{"is_atomic": it} for it in (True, False)] if load.get("records", 1) > 1 else [{}]
 
     def programs(self, directories):
         routes = [f"127.0.0.1:{free_port()}" for _ in directories]
         urls = ", ".join(f'"nats://{route}"' for route in routes)
         tls = f'tls {{ cert_file: "{self.certificate}", key_file: "{self.key}", ca_file: "{self.certificate}", timeout: 30 }}'
         for directory, address, route in zip(directories, self.addresses, routes):
-            cluster = f'cluster {{ name: "bench", listen: "{route}", routes: [{urls}], {tls} }}' if self.replicas > 1 else ""
+            cluster = f'cluster {{ name: "bench", listen: "{route}", routes: [{urls}], {tls} }}'
             (directory / "nats.conf").write_text(
                 f'server_name: "{directory.name}"\nlisten: "{address}"\n{tls}\n'
-                f'jetstream {{ store_dir: "data", sync_interval: always }}\n{cluster}\n')
+                f'jetstream {{ store_dir: "data"{self.settings} }}\n{cluster}\n')
             yield Program(self.on_volume(self.tools.nats, "-c", "nats.conf"), "Server is ready", directory)
 
 
-class NatsInProduction(Production, Nats):
-    """Three servers, with a replica of each stream on every one."""
+class SyncedNats(Nats):
+    """JetStream that acknowledges a record after it is synced to disk."""
 
-    is_reused = True
+    warm_up_seconds = {"nats-synced": 30}
+    settings = ", sync_interval: always"

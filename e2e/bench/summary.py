@@ -10,9 +10,10 @@ import tempfile
 import time
 from pathlib import Path
 
+from comparison import DELIVERED, RATE, SYNCS
 from many_pods import GOALS as POD_GOALS
-from rows import (ARCHIVE, BASELINE, CHUNKS, CPU_RATIO, OURS, P50_RISE, P99_RISE, READ_BYTES,
-                  REFUSED, ROWS, SYNCS, medians, runs_of)
+from replay import CLI, DECODED, PUSHER, REBUILD_TIME
+from rows import ARCHIVE, BASELINE, CHUNKS, OURS, P99_RISE, ROWS, values_of
 from systems import SYNC_DELAY_US
 
 BANDWIDTH_SECONDS = 2
@@ -20,10 +21,21 @@ BANDWIDTH_SECONDS = 2
 FILE_BYTES, WRITE_BYTES = 512 << 20, 16 << 20
 
 # The goal for a figure in every row that has it. The syncs leave room for background work and idle blocks.
-GOALS = {SYNCS: 1.1, CHUNKS: 250, ARCHIVE: 250, REFUSED: 0, READ_BYTES: 3, CPU_RATIO: 1.3, P99_RISE: 8, P50_RISE: 2}
+GOALS = {SYNCS: 1.1, CHUNKS: 250, ARCHIVE: 250, P99_RISE: 8}
+GOALS |= {DECODED: 10, CLI: 1_000, PUSHER: 400, REBUILD_TIME: 2}
 GOALS |= POD_GOALS
 # Runs of one build differ by about this factor.
 NOISE = 1.1
+SYNCED_PEERS = ("kafka-synced", "nats-synced")
+# The baseline of each of Pyramid's columns.
+BASELINES = {OURS: BASELINE, "grpc": "baseline-grpc", "http": "baseline-http"}
+# In a row and a figure, one of Pyramid's columns must reach this multiple of the best of some others.
+RELATIVE_GOALS = [
+    ("producers", RATE, "http", 1, SYNCED_PEERS),
+    ("producers", RATE, "grpc", 2, ("nats-synced",)),
+    *(("fixed-3000", name, "http", 1, SYNCED_PEERS) for name in DELIVERED.values()),
+    *(("one", "p50", column, NOISE, (BASELINES[column],)) for column in ("grpc", "http")),
+]
 
 
 def bandwidth(transfer):
@@ -61,23 +73,28 @@ def describe_machine(tools):
             "disk_megabytes_per_second": round(disk_bandwidth(tools.scratch))}
 
 
-def is_regression(results, row, name):
-    """Returns whether the median is worse by more than the noise, and each run is worse than all of the baseline."""
-    runs, values = runs_of(results, row, name), medians(results, row, name)
-    if row.is_rate(name):
-        return max(runs[OURS]) < min(runs[BASELINE]) and values[OURS] * NOISE < values[BASELINE]
-    return min(runs[OURS]) > max(runs[BASELINE]) and values[OURS] > values[BASELINE] * NOISE
-
-
 def goals(results):
-    """Yields a table line for each goal whose figures were measured, and for each regression."""
-    def line(row, name, measured, required, is_met):
-        return [row.number, f"{row.title}: {name}", measured, required, "met" if is_met else "MISSED"]
-    for row in ROWS:
+    """Yields a table line for each goal whose figure was measured, and for each one that is worse than the baseline."""
+    def line(row, name, column, required, result):
+        return [f"{row.title}: {name}", column, row.format(name, values_of(results, row, name)[column]), required, result]
+
+    def verdict(row, name, value, goal):
+        return "met" if row.best(name, [value, goal]) == value else "MISSED"
+
+    for row_name, name, column, factor, others in RELATIVE_GOALS:
+        row = ROWS[row_name]
+        values, rule = values_of(results, row, name), f"{factor} × " * (factor != 1) + " and ".join(others)
+        if {column, *others} <= set(values):
+            goal = factor * row.best(name, [values[it] for it in others])
+            yield line(row, name, column, f"{row.format(name, goal)} ({rule})", verdict(row, name, values[column], goal))
+        elif column in values:
+            yield line(row, name, column, rule, "not compared")
+    for row in ROWS.values():
         for name in row.units:
-            values = medians(results, row, name)
-            if name in GOALS and OURS in values:
-                yield line(row, name, row.format(name, values[OURS]), f"{row.format(name, GOALS[name])} or better",
-                           row.best(name, [values[OURS], GOALS[name]]) == values[OURS])
-            if {OURS, BASELINE} <= set(values) and is_regression(results, row, name):
-                yield line(row, name, row.format(name, values[OURS]), f"baseline: {row.format(name, values[BASELINE])}", False)
+            values = values_of(results, row, name)
+            for column in filter(values.__contains__, BASELINES):
+                value, before = values[column], values.get(BASELINES[column])
+                if name in GOALS:
+                    yield line(row, name, column, row.format(name, GOALS[name]), verdict(row, name, value, GOALS[name]))
+                if before is not None and (value * NOISE < before if row.is_rate(name) else value > before * NOISE):
+                    yield line(row, name, column, f"{row.format(name, before)} (baseline)", "worse")

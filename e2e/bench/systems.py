@@ -6,7 +6,6 @@ All of them listen on loopback and store their data in a temporary directory.
 import json
 import os
 import re
-import resource
 import shutil
 import signal
 import socket
@@ -27,6 +26,7 @@ WORKLOAD_TIMEOUT = 300
 SYNC_DELAY_US = 2_000
 # S3 takes this long for each request, and moves the bytes of each at this rate.
 S3_SECONDS, S3_BYTES_PER_SECOND = 0.030, 90e6
+ASSIGNED_PORTS = set()
 
 
 @dataclass
@@ -39,6 +39,7 @@ class Tools:
     slow_sync: Path | None = None
     kafka: Path | None = None
     nats: Path | None = None
+    python: Path | None = None
 
 
 class Program:
@@ -91,11 +92,7 @@ class Cluster:
 class System:
     """A server with an empty log. Use it as a context manager."""
 
-    # The title of its column.
-    name = ""
     replicas, streams, sync_delay_us = 1, 1, 0
-    # Whether one start serves all runs, because it takes too long to repeat.
-    is_reused = False
     workload_timeout = WORKLOAD_TIMEOUT
     client_environment = None
 
@@ -120,10 +117,6 @@ class System:
 
     def prepare(self):
         """Makes a started server ready for workloads."""
-
-    def columns(self):
-        """Yields the title of each column that the running server fills, after switching to its settings."""
-        yield self.name
 
     def on_volume(self, *arguments):
         """Returns the command that runs a server with the sync delay of this setup."""
@@ -153,8 +146,7 @@ class System:
 
     def processor_seconds(self):
         """Returns the CPU time of the servers since they started."""
-        stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids())
-        return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+        return sum(map(processor_seconds, self.pids()))
 
     def resident_bytes(self):
         """Returns the resident set size of the servers."""
@@ -165,16 +157,9 @@ class System:
         return sum(int(re.search(rf"{name}:\s+(\d+)", text)[1]) for text in texts)
 
 
-class Production:
-    """The setup of the main rows. It is the same for all systems."""
-
-    replicas, streams, sync_delay_us = 3, 1_000, SYNC_DELAY_US
-
-
 class Pyramid(System):
     """Pyramid with its defaults: TLS is on, and chunks and the archive are stored during the load."""
 
-    name = "Pyramid"
     options = ()
     # The store is a model of S3 that is this many times slower than S3. With 0, it is a directory.
     s3_slowdown = 0
@@ -263,23 +248,6 @@ class PyramidReplicated(Pyramid):
         return statistics.median(received)
 
 
-class PyramidInProduction(Production, Pyramid):
-    """Each replica has the memory of a default Pod, and the WAL budget of a default volume."""
-
-    options = ("--max-memory-bytes=3GiB", "--max-wal-bytes=6GiB")
-    s3_slowdown = 1
-
-
-class PyramidOverHttp(Pyramid):
-    """Pyramid with producers that append through the HTTP API of the pusher."""
-
-    def prepare(self):
-        self.stream("create", "bench")
-
-    def client(self):
-        return [self.tools.load, "http", f"http://{self.info()['local']}/v1/streams/bench/records"]
-
-
 def pyramid_with(*options, s3_slowdown=0):
     """Returns a setup with one replica and these flags."""
     return type("Pyramid", (Pyramid,), {"options": options, "s3_slowdown": s3_slowdown})
@@ -301,13 +269,17 @@ def writer_metrics(addresses):
     return values
 
 
-def client_processor_seconds():
-    """Returns the CPU time of all child processes that have ended."""
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime
+def processor_seconds(pid):
+    """Returns the CPU time of a process, or with `PID/task/ID` that of a thread."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+    """Never returns a port twice, because its server may not have started yet."""
+    while True:
+        with socket.socket() as listener:
+            listener.bind(("127.0.0.1", 0))
+            if (port := listener.getsockname()[1]) not in ASSIGNED_PORTS:
+                ASSIGNED_PORTS.add(port)
+                return port

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Publishes Pyramid's own results of `make bench` in the performance page and in results.json.
+"""Publishes one run of `make bench` in the performance page and in results.json.
 
 It replaces the text between each `<!-- bench: NAME -->` and the next `<!-- end -->`.
 """
@@ -10,66 +10,58 @@ import re
 import sys
 from pathlib import Path
 
-from rows import GROUPS, OURS, ROWS, medians, runs_of
+from rows import BASELINE, GROUPS, OURS, ROWS, values_of
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "e2e/bench/results.json"
 PAGE = ROOT / "docs/reference/performance.md"
+COLUMNS = {OURS: "Measured", "grpc": "Pyramid, gRPC", "http": "Pyramid, HTTP", "kafka-synced": "Kafka, synced",
+           "nats-synced": "NATS, synced", "kafka-default": "Kafka, default", "nats-default": "NATS, default",
+           BASELINE: "Baseline", "baseline-grpc": "Baseline, gRPC", "baseline-http": "Baseline, HTTP"}
+# The page describes one commit, so the baseline is only in results.json.
+PUBLISHED = [it for it in COLUMNS if not it.startswith(BASELINE)]
 
 
-def is_complete(results, row):
-    """Returns whether the results have all of Pyramid's runs of the row."""
-    runs = runs_of(results, row, row.main_figure)
-    is_current = results["rows"].get(str(row.number), {}).get("title") == row.title
-    return is_current and len(runs.get(OURS, ())) >= row.runs
+def markdown(titles, lines):
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (titles, ["---"] * len(titles), *lines))
 
 
-def only_ours(result):
-    """Returns a row's result without the runs of other systems."""
-    return result | {"columns": {OURS: result["columns"][OURS]}}
-
-
-def merge(results, published):
-    """Keeps the published rows that the results lack, with the commit and the machine of their measurement."""
-    rows = {}
-    for row in ROWS:
-        number = str(row.number)
-        if is_complete(results, row):
-            rows[number] = only_ours(results["rows"][number])
-        elif is_complete(published, row):
-            rows[number] = {"commit": published["commit"], "machine": published["machine"]} | published["rows"][number]
-        else:
-            sys.exit(f"row {number} has no complete result; run `make bench-publish ROWS={number}`")
-    return results | {"rows": rows}
-
-
-def table(results, rows):
-    lines = [["Row", "Workload", "Figure", "Measured"], ["---"] * 4]
+def table(results, rows, columns):
+    """Leaves out the columns that none of the rows has."""
+    columns, lines = [it for it in columns if any(it in results["rows"][row.name] for row in rows)], []
     for row in rows:
-        for name in row.units:
-            if values := medians(results, row, name):
-                heading = (str(row.number), row.title) if name == row.main_figure else ("", "")
-                lines.append([*heading, name, row.format(name, values[OURS])])
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+        cells = results["rows"][row.name]
+        missing = {it: "failed" if it in cells else "not run" for it in columns if it not in cells or "failed" in cells[it]}
+        first, *others = row.units
+        values = values_of(results, row, first)
+        lines.append([row.title, first, *(missing.get(it) or row.format(first, values.get(it)) for it in columns)])
+        for name in others:
+            if values := values_of(results, row, name):
+                lines.append(["", name, *(row.format(name, values.get(it)) for it in columns)])
+    return markdown(["Workload", "Figure", *map(COLUMNS.get, columns)], lines)
 
 
 def machine(results):
-    """Describes each run from which the rows are."""
-    runs = {}
-    for number, row in results["rows"].items():
-        found = row.get("machine", results["machine"])
-        runs.setdefault(
-            f"Commit {row.get('commit', results['commit'])} was measured on {found['cores']} cores ({found['cpu']}). "
+    found = results["machine"]
+    steal = max(figures.get("steal", 0) for row in results["rows"].values() for figures in row.values())
+    return (f"Commit {results['commit']} (build profile: {results['profile']}) was measured on {found['cores']} cores "
+            f"({found['cpu']}). Each load of the comparison ran once, for {results['seconds']:g} s, "
+            "or twice as long at 200 records per second. "
             f"The disk writes {found['disk_megabytes_per_second']:,} MB/s, and syncs in {found['sync_ms']:.2f} ms, or in "
-            f"{found['delayed_sync_ms']:.2f} ms with the delay of the main rows.", {})[number] = row["steal"]
-    return "\n\n".join(f"**Row{'s' * (len(steal) > 1)} {', '.join(steal)}.** " * (len(runs) > 1) + text
-                       + f" Other virtual machines took up to {max(steal.values()):.0%} of the CPU time of a run."
-                       for text, steal in runs.items())
+            f"{found['delayed_sync_ms']:.2f} ms with the delay of the comparison. "
+            f"Other virtual machines took up to {steal:.0%} of the CPU time of a row.")
+
+
+def warm_up(results):
+    lines = ([COLUMNS[column], f"{it['seconds']} s", "yes" if it["is_warm"] else "**no**", it["state"]]
+             for column, it in results["warm_up"].items() if column in PUBLISHED)
+    return markdown(["Column", "Warm-up", "Condition reached", "In its last round"], lines)
 
 
 def files(results):
     """Returns the published files by path."""
-    parts = {"machine": machine(results)} | {group: table(results, rows) for group, rows in GROUPS.items()}
+    parts = {group: table(results, rows, PUBLISHED) for group, rows in GROUPS.items()}
+    parts |= {"machine": machine(results), "warm-up": warm_up(results)}
     page = re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts[it[2]]}\n\n{it[3]}",
                   PAGE.read_text(encoding="utf-8"))
     return {PAGE: page, RESULTS: json.dumps(results, indent=1, ensure_ascii=False) + "\n"}
@@ -87,7 +79,10 @@ def main():
         sys.exit(f"read {arguments.results}: {error}")
     if not results.get("commit") or not isinstance(results.get("rows"), dict):
         sys.exit(f"{arguments.results} lacks the commit or the rows; run `make bench-publish` in a git checkout")
-    results = merge(results, json.loads(RESULTS.read_text(encoding="utf-8")))
+    if results.get("is_quick"):
+        sys.exit(f"{arguments.results} was measured without a warm-up; run `make bench-publish`")
+    if missing := " ".join(it for it in ROWS if it not in results["rows"]):
+        sys.exit(f'{arguments.results} lacks rows; run `make bench-publish ROWS="{missing}"`')
     for path, content in files(results).items():
         if not arguments.check:
             path.write_text(content, encoding="utf-8")

@@ -49,8 +49,6 @@ pub struct ReaderConfig {
     pub fetcher: Fetcher,
     /// The source of retry jitter.
     pub entropy: Arc<dyn Entropy>,
-    /// Whether the object store may occasionally report a chunk as missing or corrupt it.
-    pub store_is_faulty: bool,
 }
 
 /// A stream that readers consume.
@@ -129,10 +127,6 @@ impl SourceStream {
                     return Ok(());
                 }
             };
-            if self.reader_config.store_is_faulty && is_corruption(&item) {
-                self.recorder.fail(name, op, "a chunk is damaged");
-                return Ok(());
-            }
             let (pieces, caught_up) = decode_item(item)?;
             *next_offset = pieces.last().map_or(*next_offset, run_end_offset);
             self.recorder
@@ -354,10 +348,6 @@ fn is_retryable(error: &anyhow::Error) -> bool {
     error
         .downcast_ref::<Status>()
         .is_some_and(|status| Refusal::from_status(status).retry)
-}
-
-fn is_corruption(item: &read_response::Item) -> bool {
-    matches!(item, read_response::Item::Refused(refusal) if refusal.reason() == Reason::Damaged)
 }
 
 /// Decodes an item into its record runs, and the end offset if the read caught up.

@@ -44,6 +44,7 @@ use tower::ServiceExt as _;
 
 use self::applied::PositionQueries;
 use self::connection::{Activity, AppendBody, HeadTimeout};
+use self::http::HttpHandler;
 use self::limits::Limits;
 use self::session_pool::SessionPool;
 use crate::graceful_stop::GracefulStop;
@@ -92,7 +93,11 @@ pub(crate) async fn serve(
     let limits = Arc::clone(&service.limits);
     let appends = service.board.appends().clone();
     let sessions = Arc::new(SessionPool::new(Arc::clone(&limits), appends));
-    let http = http::router(service.clone(), hosts, Arc::clone(&sessions));
+    let http = Arc::new(HttpHandler::new(
+        service.clone(),
+        hosts,
+        Arc::clone(&sessions),
+    ));
     let as_writer = WriterServer::new(service.clone())
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -148,7 +153,7 @@ pub(crate) async fn serve(
             reservation,
             activity,
             grpc.clone(),
-            http.clone(),
+            Arc::clone(&http),
             stop.clone(),
         )
     };
@@ -167,7 +172,7 @@ async fn serve_connection(
     mut reservation: Reservation,
     activity: Activity,
     grpc: Router,
-    http: Router,
+    http: Arc<HttpHandler>,
     stop: CancellationToken,
 ) {
     let peer = connection.peer().clone();
@@ -178,7 +183,8 @@ async fn serve_connection(
         let content_type = request.headers().get(CONTENT_TYPE);
         let is_grpc = request.version() == Version::HTTP_2
             && content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
-        let router = if is_grpc { grpc.clone() } else { http.clone() };
+        let grpc = grpc.clone();
+        let http = Arc::clone(&http);
         let admitted = calls.admit(request.map(Body::new), is_grpc);
         async move {
             let (call, request) = match admitted {
@@ -186,8 +192,13 @@ async fn serve_connection(
                 Err(refusal) if is_grpc => return Ok(refusal.into_status().into_http::<Body>()),
                 Err(refusal) => return Ok(http::refusal_response(refusal)),
             };
-            let Ok(response) = router.oneshot(request).await;
-            Ok::<_, Infallible>(call.finish(grpc_read::with_read_body(response)))
+            let response = if is_grpc {
+                let Ok(response) = grpc.oneshot(request).await;
+                grpc_read::with_read_body(response)
+            } else {
+                http.handle(request).await
+            };
+            Ok::<_, Infallible>(call.finish(response))
         }
     });
     let server = net::http_server();
@@ -390,8 +401,11 @@ impl AppendSessions {
             .by_writer
             .entry(Arc::clone(&upstream.writer))
             .or_insert_with(|| {
-                let client = upstream.client.clone();
-                Arc::new(AppendSession::new(client, append::Options::default()))
+                let options = append::Options {
+                    coalesce: true,
+                    ..append::Options::default()
+                };
+                Arc::new(AppendSession::new(upstream.client.clone(), options))
             });
         let observer = self.service.board.appends().track(&request);
         let pending = session.append_observed(request, observer).await;

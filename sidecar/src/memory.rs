@@ -36,7 +36,7 @@ pub(crate) fn memory_limit() -> usize {
 /// The division of the memory limit, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryShares {
-    /// The records that all streams have read ahead.
+    /// The records that all streams have read ahead. Prefetched chunks borrow up to half of it.
     read_ahead: usize,
     /// The records of streams that hold nothing else.
     read_reserve: usize,
@@ -47,7 +47,7 @@ pub(crate) struct MemoryShares {
     /// The pushes that find `pushes` full.
     push_reserve: usize,
     parking: usize,
-    /// The records that local reads have not sent yet.
+    /// The records that local reads have not sent yet, and their prefetched chunks.
     local_reads: usize,
     local_chunks: usize,
     /// The connections and calls of the local port.
@@ -79,8 +79,8 @@ impl MemoryShares {
             pushes: 12 * unit,
             push_reserve: 4 * unit,
             parking: 4 * unit,
-            local_reads: 6 * unit,
-            local_chunks: 4 * unit,
+            local_reads: 8 * unit,
+            local_chunks: 2 * unit,
             clients: RequestShare {
                 admitted: 32 * unit,
                 waiting: unit,
@@ -119,7 +119,13 @@ impl MemoryShares {
     }
 
     pub(crate) fn local_read_budget(self) -> ReadBudget {
-        ReadBudget::with_chunks(self.local_reads, self.local_chunks / MIB)
+        // A local read of history holds only a few frames of records.
+        let prefetch_bytes_max = self.local_reads / 8 * 7;
+        ReadBudget::with_chunks(
+            self.local_reads,
+            self.local_chunks / MIB,
+            prefetch_bytes_max,
+        )
     }
 }
 
@@ -179,6 +185,9 @@ impl PushBudget {
         self.parking.reserve(bytes + PARKING_SESSION_BYTES).await
     }
 }
+
+#[cfg(test)]
+mod history_tests;
 
 #[cfg(test)]
 mod tests {

@@ -104,15 +104,23 @@ pub(crate) enum WaitCause {
     Writer,
     Memory,
     PushSlot,
+    /// The read waits for slower shards of the stream.
+    Shards,
     Application,
 }
 
 impl WaitCause {
+    /// Returns whether the stream waits for its turn behind others.
+    fn is_queued(self) -> bool {
+        matches!(self, Self::Memory | Self::PushSlot | Self::Shards)
+    }
+
     fn stall_message(self) -> &'static str {
         match self {
             Self::Writer => "no progress: waiting for the Writer or the object store",
             Self::Memory => "no progress: waiting for memory that other streams use",
             Self::PushSlot => "no progress: waiting for slow pushes of other streams",
+            Self::Shards => "no progress: waiting for slower shards of the stream",
             Self::Application => "no progress: waiting for the application to respond to a push",
         }
     }
@@ -269,6 +277,11 @@ impl StatusBoard {
         if entry.wait == WaitCause::Application {
             entry.pushed_at = Some(now);
         }
+        if entry.wait == WaitCause::Shards {
+            // This wait can be long, and must not make the next step look stalled.
+            entry.busy_since = entry.busy_since.and(Some(now));
+            entry.longest_wait = None;
+        }
         let duration = entry.wait_duration();
         if entry
             .longest_wait
@@ -300,10 +313,10 @@ impl StatusBoard {
         let mut since = entry.busy_since?;
         if entry.status.state == PushState::Retrying {
             // The error of the last push is no longer the cause if no other push could be tried.
-            let is_queued = matches!(entry.wait, WaitCause::Memory | WaitCause::PushSlot);
+            let is_queued = entry.wait.is_queued();
             since = since.max(entry.pushed_at.filter(|_| is_queued)?);
         }
-        if matches!(entry.wait, WaitCause::Memory | WaitCause::PushSlot)
+        if entry.wait.is_queued()
             && let Some(progress_at) = *self.0.links.get(&key.subscription)?.progress_at.lock()
         {
             since = since.max(progress_at);
@@ -734,6 +747,10 @@ mod tests {
         for (wait, stalls) in [
             (WaitCause::Writer, 1),
             (WaitCause::PushSlot, 0),
+            (WaitCause::Memory, 0),
+            (WaitCause::Shards, 0),
+            // The time counts from the end of the wait for shards.
+            (WaitCause::Application, 0),
             (WaitCause::Memory, 0),
         ] {
             board.set_wait(&waiting, wait);

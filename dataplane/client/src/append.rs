@@ -22,9 +22,10 @@
 //! An append that times out fails with whatever is known about it at that point. Each successful
 //! append restarts the timeout of the others, so that a slow link can still make progress.
 
+mod coalesce;
 mod queue;
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -36,16 +37,17 @@ use pyramid_protocol::pb::v1::append_response::Result as PbResponse;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_runtime::net::ConnectionAge;
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
 
+pub use crate::append::coalesce::is_unconditional;
 pub use crate::append::queue::{AppendObserver, AppendResult};
 use crate::append::queue::{AppendQueue, UnackedAppend};
 use crate::connection::{Client, ReplicaHandle, TIMEOUT_MAX};
 use crate::retry::Retry;
 
-/// The limits of an [`AppendSession`].
+/// The settings of an [`AppendSession`].
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The maximum number of unacknowledged appends, at least 1. Further appends wait.
@@ -61,6 +63,11 @@ pub struct Options {
     ///
     /// [`ConnectionAge::grace`]: pyramid_runtime::net::ConnectionAge::grace
     pub call_age: Duration,
+    /// Whether small, [unconditional](is_unconditional) appends to one stream become one batch if
+    /// they are queued at the same time. Each keeps its own result, and none waits for a later one.
+    pub coalesce: bool,
+    /// Whether appends are resent. If not, each completes with the result of its first attempt.
+    pub resend: bool,
 }
 
 impl Default for Options {
@@ -71,6 +78,8 @@ impl Default for Options {
             timeout: Duration::from_secs(30),
             // This leaves time for the responses to in-flight appends.
             call_age: ConnectionAge::default().grace / 2,
+            coalesce: false,
+            resend: true,
         }
     }
 }
@@ -125,7 +134,7 @@ impl AppendSession {
         let options = options.validated();
         let (sender, incoming) = mpsc::channel(options.in_flight_max);
         let mut tasks = JoinSet::new();
-        tasks.spawn(SessionDriver::new(client, incoming, &options).run());
+        tasks.spawn(SessionDriver::new(client, incoming, options.clone()).run());
         Self {
             queue: sender,
             slots: Arc::new(Semaphore::new(options.in_flight_max)),
@@ -194,7 +203,10 @@ impl AppendReservation<'_> {
         let (result, pending) = oneshot::channel();
         let has_producer = request.producer.is_some();
         let deadline = Instant::now() + self.session.options.timeout;
-        let entry = UnackedAppend::new(request, result, deadline, self.permits, self.observer);
+        let mut entry = UnackedAppend::new(request, result, deadline, self.permits, self.observer);
+        if self.session.options.coalesce {
+            entry.allow_merging();
+        }
         // The channel has one slot per permit, so sending only fails if the driver has exited. The
         // entry is then dropped, and its `PendingAppend` reports the error.
         drop(self.session.queue.try_send(entry));
@@ -226,8 +238,7 @@ struct SessionDriver {
     client: Client,
     incoming: mpsc::Receiver<UnackedAppend>,
     queue: AppendQueue,
-    timeout: Duration,
-    call_age: Duration,
+    options: Options,
 }
 
 /// The reason why a call ended.
@@ -252,16 +263,12 @@ struct ReceivedResponses {
 }
 
 impl SessionDriver {
-    fn new(client: Client, incoming: mpsc::Receiver<UnackedAppend>, options: &Options) -> Self {
-        let Options {
-            timeout, call_age, ..
-        } = *options;
+    fn new(client: Client, incoming: mpsc::Receiver<UnackedAppend>, options: Options) -> Self {
         Self {
             client,
             incoming,
-            queue: AppendQueue::default(),
-            timeout,
-            call_age,
+            queue: AppendQueue::new(options.resend),
+            options,
         }
     }
 
@@ -270,7 +277,7 @@ impl SessionDriver {
         loop {
             if self.queue.is_empty() {
                 match self.incoming.recv().await {
-                    Some(entry) => self.queue.push(entry),
+                    Some(entry) => self.enqueue(entry).await,
                     None => return,
                 }
                 continue;
@@ -310,6 +317,18 @@ impl SessionDriver {
         }
     }
 
+    /// Queues `entry` and the appends that wait after it. This method is cancel safe once polled.
+    async fn enqueue(&mut self, entry: UnackedAppend) {
+        self.queue.push(entry);
+        if self.options.coalesce {
+            // Tasks that are ready to run get to queue their appends too.
+            yield_now().await;
+        }
+        while let Ok(entry) = self.incoming.try_recv() {
+            self.queue.push(entry);
+        }
+    }
+
     /// Sends requests and processes responses until the call has to end. This method is cancel
     /// safe.
     async fn drive_call(
@@ -320,7 +339,10 @@ impl SessionDriver {
     ) -> AppendCallOutcome {
         let mut refused: Option<Refusal> = None;
         let mut open = true;
-        let aged_at = Instant::now() + self.call_age;
+        let aged_at = Instant::now() + self.options.call_age;
+        // Moving a timer is much cheaper than registering a new one in each iteration.
+        let mut aged = pin!(sleep_until(aged_at));
+        let mut timed_out = pin!(sleep_until(aged_at));
         loop {
             if let Some(refusal) = &refused
                 && self.queue.needs_new_connection()
@@ -332,8 +354,11 @@ impl SessionDriver {
             if is_aged && self.queue.sent() == 0 {
                 return AppendCallOutcome::MaxAgeReached;
             }
-            let to_send = self.queue.next_to_send().filter(|_| !is_aged).cloned();
+            let may_send = open && !is_aged && self.queue.next_to_send().is_some();
             let deadline = self.queue.deadline();
+            if let Some(deadline) = deadline.filter(|it| *it != timed_out.deadline()) {
+                timed_out.as_mut().reset(deadline);
+            }
             tokio::select! {
                 biased;
                 result = responses.next() => match result {
@@ -346,9 +371,9 @@ impl SessionDriver {
                             refused = Some(refusal.clone());
                         }
                         received.count += 1;
-                        if result.is_ok() {
-                            received.has_success = true;
-                            self.queue.extend_deadlines(Instant::now() + self.timeout);
+                        received.has_success |= result.is_ok();
+                        if result.is_ok() || !self.options.resend {
+                            self.queue.extend_deadlines(Instant::now() + self.options.timeout);
                         }
                         if !self.queue.handle_response(result) {
                             return AppendCallOutcome::ConnectionLost(unavailable_refusal("the Writer sent a response without a request"));
@@ -369,23 +394,21 @@ impl SessionDriver {
                     },
                     None => return AppendCallOutcome::ConnectionLost(unavailable_refusal("the Writer closed the session")),
                 },
-                slot = outgoing.reserve(), if open && to_send.is_some() => {
-                    match (slot, to_send) {
-                        (Ok(slot), Some(request)) => {
-                            slot.send(request);
-                            self.queue.mark_sent();
-                        }
+                slot = outgoing.reserve(), if may_send => {
+                    if let Ok(slot) = slot && let Some(request) = self.queue.start_request() {
+                        slot.send(request);
+                    } else {
                         // The call has ended. The response stream will report why.
-                        _ => open = false,
+                        open = false;
                     }
                 }
                 entry = self.incoming.recv() => match entry {
-                    Some(entry) => self.queue.push(entry),
+                    Some(entry) => self.enqueue(entry).await,
                     // The session was dropped.
                     None => return AppendCallOutcome::Finished,
                 },
-                () = sleep_until(aged_at), if !is_aged => {}
-                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                () = &mut aged, if !is_aged => {}
+                () = &mut timed_out, if deadline.is_some() => {
                     return AppendCallOutcome::ConnectionLost(unavailable_refusal("the Writer did not respond in time"));
                 }
             }

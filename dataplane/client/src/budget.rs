@@ -11,12 +11,21 @@
 //! Chunks are decoded a few frames ahead of their reader. These frames are not counted; instead,
 //! the number of open chunks per partition is limited. A small chunk counts as a fraction of one,
 //! by its size, so many of them can be fetched in parallel.
+//!
+//! Prefetched chunks borrow from the pool, and are evicted as soon as records need their memory.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures::FutureExt as _;
 use pyramid_runtime::{Budget, Reservation};
 use tokio::sync::{Notify, watch};
+
+use crate::prefetch::{Downloads, Prefetcher};
+
+/// The limit on prefetched chunks in a large or unlimited budget.
+const PREFETCH_BYTES_MAX: usize = 64 << 20;
 
 /// The default number of concurrently open chunks.
 const CHUNKS_MAX: usize = 4;
@@ -31,6 +40,7 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct ReadBudget {
     pool: Budget,
+    downloads: Arc<Downloads>,
     /// The memory for the readers of a partition that hold nothing.
     reserve: Option<Budget>,
     chunks: Budget,
@@ -89,20 +99,29 @@ pub struct BytePermit {
 }
 
 impl ReadBudget {
-    /// Creates a budget of `bytes` with a single partition and no reserve.
+    /// Creates a budget of `bytes` with a single partition and no reserve. Prefetched chunks may
+    /// borrow half of it, up to 64 MiB.
     #[must_use]
     pub fn new(bytes: usize) -> Self {
-        Self::with_chunks(bytes, CHUNKS_MAX)
+        Self::with_chunks(bytes, CHUNKS_MAX, (bytes / 2).min(PREFETCH_BYTES_MAX))
     }
 
     /// Works like [`Self::new`], with at most `chunks_max` open large chunks, and at least 1.
+    /// Prefetched chunks may borrow `prefetch_bytes_max`.
     #[must_use]
-    pub fn with_chunks(bytes: usize, chunks_max: usize) -> Self {
-        Self::from_parts(Budget::new(bytes), None, chunks_max)
+    pub fn with_chunks(bytes: usize, chunks_max: usize, prefetch_bytes_max: usize) -> Self {
+        let pool = Budget::new(bytes);
+        Self {
+            downloads: Arc::new(Downloads::new(pool.clone(), prefetch_bytes_max)),
+            pool,
+            reserve: None,
+            chunks: chunk_budget(chunks_max),
+            chunk_waiters: WaiterCount::default(),
+        }
     }
 
-    /// Creates a budget that limits only open chunks. Its readers need fewer calls to the Writer,
-    /// but each one that is not polled keeps up to 4 MiB in its connection.
+    /// Creates a budget that limits only chunks. Its readers need fewer calls to the Writer, but
+    /// each one that is not polled keeps up to 4 MiB in its connection.
     #[must_use]
     pub fn unlimited() -> Self {
         Self::new(usize::MAX)
@@ -112,15 +131,11 @@ impl ReadBudget {
     /// most `chunks_max` open large chunks. Both values are raised to at least 1.
     #[must_use]
     pub fn partition(&self, reserve_bytes: usize, chunks_max: usize) -> Self {
-        let reserve = Budget::new(reserve_bytes);
-        Self::from_parts(self.pool.clone(), Some(reserve), chunks_max)
-    }
-
-    fn from_parts(pool: Budget, reserve: Option<Budget>, chunks_max: usize) -> Self {
         Self {
-            pool,
-            reserve,
-            chunks: Budget::new(chunks_max.max(1) * CHUNK_BYTES_MAX),
+            pool: self.pool.clone(),
+            downloads: Arc::clone(&self.downloads),
+            reserve: Some(Budget::new(reserve_bytes)),
+            chunks: chunk_budget(chunks_max),
             chunk_waiters: WaiterCount::default(),
         }
     }
@@ -145,10 +160,10 @@ impl ReadBudget {
         self.free() >= self.pool.capacity() / 2
     }
 
-    /// Returns the number of free bytes in the pool.
+    /// Returns the number of free bytes in the pool, including those of prefetched chunks.
     #[must_use]
     pub fn free(&self) -> usize {
-        self.pool.free()
+        self.downloads.available_bytes()
     }
 
     pub(crate) fn is_limited(&self) -> bool {
@@ -172,14 +187,23 @@ impl ReadBudget {
         self.chunk_waiters.wait_until_positive().await;
     }
 
-    /// Reserves a chunk to prefetch, but only while more than half of the chunks' memory is free,
-    /// so that prefetching never starves a reader without a chunk.
-    pub(crate) fn try_prefetch_chunk(&self, plain_bytes: u64) -> Option<Reservation> {
-        if self.chunks.free() <= self.chunks.capacity() / 2 {
-            return None;
-        }
-        self.chunks.try_reserve(open_chunk_bytes(plain_bytes))
+    pub(crate) fn prefetcher(&self) -> Prefetcher {
+        Prefetcher::new(&self.downloads)
     }
+
+    async fn reserve_from_pool(&self, bytes: usize) -> Reservation {
+        // Join the queue first, so that no new download takes the memory of an evicted one.
+        let mut waiting = pin!(self.pool.reserve(bytes));
+        if let Some(reservation) = waiting.as_mut().now_or_never() {
+            return reservation;
+        }
+        self.downloads.yield_to_waiters();
+        waiting.await
+    }
+}
+
+fn chunk_budget(chunks_max: usize) -> Budget {
+    Budget::new(chunks_max.max(1) * CHUNK_BYTES_MAX)
 }
 
 fn open_chunk_bytes(plain_bytes: u64) -> usize {
@@ -199,7 +223,7 @@ impl BudgetShare {
         };
         let reservation = tokio::select! {
             biased;
-            reservation = self.budget.pool.reserve(bytes) => reservation,
+            reservation = self.budget.reserve_from_pool(bytes) => reservation,
             Some(reservation) = from_reserve => reservation,
         };
         self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
@@ -272,8 +296,6 @@ impl Drop for BytePermit {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
-
     use super::*;
 
     fn try_acquire(share: &BudgetShare, bytes: usize) -> Option<BytePermit> {
@@ -406,26 +428,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn prefetch_uses_at_most_half_of_the_permits() {
-        let part = ReadBudget::new(10).partition(5, 4);
-        let open: Vec<_> = std::iter::from_fn(|| part.try_prefetch_chunk(8 << 20)).collect();
-        assert_eq!(open.len(), 2);
-        assert!(part.share().open_chunk(8 << 20).now_or_never().is_some());
-        assert!(
-            ReadBudget::new(10)
-                .partition(5, 1)
-                .try_prefetch_chunk(8 << 20)
-                .is_some()
-        );
-    }
-
-    #[test]
-    fn small_chunks_are_prefetched_by_their_size() {
-        for (plain_bytes, expected) in [(0, 32), (64 << 10, 32), ((64 << 10) + 1, 16), (1 << 20, 2)]
+    async fn small_chunks_are_opened_by_their_size() {
+        for (plain_bytes, expected) in [(0, 64), (64 << 10, 64), ((64 << 10) + 1, 32), (1 << 20, 4)]
         {
-            let budget = ReadBudget::new(10);
+            let share = ReadBudget::new(10).share();
             let open: Vec<_> =
-                std::iter::from_fn(|| budget.try_prefetch_chunk(plain_bytes)).collect();
+                std::iter::from_fn(|| share.open_chunk(plain_bytes).now_or_never()).collect();
             assert_eq!(open.len(), expected, "{plain_bytes} bytes");
         }
     }

@@ -8,6 +8,9 @@
 //! The Writer itself reads the chunks whose version this build cannot decode, so batches and
 //! locations can alternate. It also reads all chunks for a while after the fetcher has failed.
 //!
+//! A call returns a limited number of locations. The reader starts the next call before it has read
+//! all of them, and keeps its prefetched chunks, so the downloads do not pause between calls.
+//!
 //! A reader with a budget reads in several calls, each with a `window` of reserved memory.
 //!
 //! A replica without a leader serves stale reads. It may only be cut off from a healthy majority,
@@ -22,15 +25,16 @@ use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
 use std::pin::{Pin, pin};
+use std::sync::Weak;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
+use pyramid_protocol::limits::LOCATIONS_PER_READ_MAX;
 use pyramid_protocol::pb::v1::read_response::Item as PbItem;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, batch};
-use pyramid_runtime::Reservation;
 use pyramid_runtime::text::error_chain;
 use pyramid_storage::chunk::{self, ReadError};
 use pyramid_storage::{ChunkReader, Fetcher, object_store};
@@ -40,6 +44,7 @@ use tonic::Streaming;
 
 use crate::budget::{BudgetShare, BytePermit};
 use crate::connection::{Client, ReplicaHandle};
+use crate::prefetch::{PendingObject, Prefetcher};
 pub use crate::read::options::{Options, Start};
 use crate::read::progress::{BatchVerdict, ReadProgress, ReadProtocolViolation, decode_batches};
 use crate::read::window::{Window, WindowRequest};
@@ -165,6 +170,7 @@ struct ReadDriver {
     fallback_until: Instant,
     /// This reader's account in the budget.
     share: BudgetShare,
+    prefetcher: Prefetcher,
     items: mpsc::Sender<Result<ReadEvent, Error>>,
     retry: Retry,
     /// The start of the current run of failures.
@@ -190,10 +196,22 @@ const FALLBACK_DURATION: Duration = Duration::from_secs(300);
 struct PeekableResponses {
     messages: Streaming<pb::ReadResponse>,
     window: Window,
-    /// The next chunks, which are already being prefetched.
-    chunks: VecDeque<(pb::ChunkLocation, ChunkBatches)>,
-    /// The item after them, if it is not a chunk that can be prefetched.
+    /// The chunks after the current one.
+    chunks: VecDeque<pb::ChunkLocation>,
+    /// The item after them.
     peeked: Option<Result<Option<PbItem>, tonic::Status>>,
+}
+
+impl PeekableResponses {
+    /// Returns whether a new call would let a reader prefetch more than its `chunks_ahead`. That
+    /// call repeats the remaining locations, so at least half of them must have been read.
+    fn needs_locations(&self, chunks_ahead: usize) -> bool {
+        let has_more = matches!(
+            &self.peeked,
+            Some(Ok(Some(PbItem::ContinueAt(next)))) if next.next_batch_bytes == 0
+        );
+        has_more && (1..=chunks_ahead.min(LOCATIONS_PER_READ_MAX / 2)).contains(&self.chunks.len())
+    }
 }
 
 /// The reason why a `Read` call ended.
@@ -202,6 +220,8 @@ enum ReadCallOutcome {
     Finished,
     /// The read must be reissued, because the offset has moved or a chunk location has expired.
     Moved(String),
+    /// The read must be reissued to get more locations. Its downloads continue.
+    NextLocations,
     /// The read must be reissued with this window.
     NextWindow(WindowRequest),
     /// The read must be reissued, so that the Writer reads the chunks.
@@ -222,6 +242,7 @@ impl ReadDriver {
         items: mpsc::Sender<Result<ReadEvent, Error>>,
     ) -> Self {
         let share = options.budget.share();
+        let prefetcher = options.budget.prefetcher();
         let progress = ReadProgress::new(options);
         Self {
             client,
@@ -229,6 +250,7 @@ impl ReadDriver {
             fetcher: None,
             fallback_until: Instant::now(),
             share,
+            prefetcher,
             items,
             retry: Retry::default(),
             failing_since: None,
@@ -245,13 +267,16 @@ impl ReadDriver {
             let before = self.progress.position();
             let writer = self.client.writer();
             let Err(end) = self.call(&writer, window).await;
+            if !matches!(end, ReadCallOutcome::NextLocations) {
+                self.prefetcher.clear();
+            }
             let refusal = match end {
                 ReadCallOutcome::Finished => return,
                 ReadCallOutcome::NextWindow(request) => {
                     next_window = request;
                     continue;
                 }
-                ReadCallOutcome::FallbackToWriter => continue,
+                ReadCallOutcome::NextLocations | ReadCallOutcome::FallbackToWriter => continue,
                 ReadCallOutcome::Moved(_) if self.progress.position() != before => continue,
                 // Back off if the Writer redirects the reader without progress.
                 ReadCallOutcome::Moved(cause) => Refusal::new(Reason::Unavailable, cause),
@@ -342,8 +367,11 @@ impl ReadDriver {
         };
         self.handle_item(first, &mut messages).await?;
         loop {
-            if let Some((location, chunk)) = messages.chunks.pop_front() {
-                self.read_chunk(location, chunk, &mut messages).await?;
+            if messages.needs_locations(self.prefetcher.chunks_ahead()) {
+                return Err(ReadCallOutcome::NextLocations);
+            }
+            if let Some(location) = messages.chunks.pop_front() {
+                self.read_chunk(&location, &mut messages).await?;
                 continue;
             }
             let item = match messages.peeked.take() {
@@ -415,6 +443,10 @@ impl ReadDriver {
                 .await
             }
             Some(PbItem::Batches(pb::ReadBatches { batches })) => {
+                if self.prefetcher.chunks_ahead() > 0 {
+                    // The Writer now reads the chunks that the previous call located.
+                    self.prefetcher.clear();
+                }
                 let (stored, bytes) = decode_batches(batches).map_err(protocol_violation)?;
                 let permit = messages.window.take(&self.share, bytes).await;
                 let batches = stored
@@ -431,9 +463,7 @@ impl ReadDriver {
             }
             Some(PbItem::Chunk(location)) => {
                 messages.window.release();
-                let open = self.share.open_chunk(location.plain_bytes).await;
-                let chunk = self.open(&location, open)?;
-                self.read_chunk(location, chunk, messages).await
+                self.read_chunk(&location, messages).await
             }
             Some(PbItem::CaughtUp(pb::CaughtUp { next_offset })) => {
                 let next_offset = Offset::new(next_offset);
@@ -518,13 +548,18 @@ impl ReadDriver {
         }
     }
 
-    /// Opens a chunk at the current offset, or at its start if that is later.
-    fn open(&self, location: &pb::ChunkLocation, open: Reservation) -> CallResult<ChunkBatches> {
+    /// Reads a chunk from the current offset to its end, while prefetching the next ones.
+    async fn read_chunk(
+        &mut self,
+        location: &pb::ChunkLocation,
+        messages: &mut PeekableResponses,
+    ) -> CallResult<()> {
+        let _open = self.share.open_chunk(location.plain_bytes).await;
         let reached = self
             .progress
             .position()
             .ok_or(protocol_violation(ReadProtocolViolation::NotStarted))?;
-        let Some(fetcher) = &self.fetcher else {
+        let Some(fetcher) = self.fetcher.clone() else {
             return Err(connection_lost(
                 "the Writer sent a chunk location that was not requested",
             ));
@@ -533,32 +568,35 @@ impl ReadDriver {
         if fetcher.is_suspended() {
             return Err(ReadCallOutcome::FallbackToWriter);
         }
-        Ok(ChunkBatches::open(
-            fetcher,
-            location.clone(),
-            reached.offset,
-            open,
-        ))
-    }
-
-    /// Reads a chunk to its end while prefetching the next ones.
-    async fn read_chunk(
-        &mut self,
-        location: pb::ChunkLocation,
-        mut chunk: ChunkBatches,
-        messages: &mut PeekableResponses,
-    ) -> CallResult<()> {
+        let mut chunk = ChunkBatches {
+            fetcher: &fetcher,
+            location,
+            from: reached.offset,
+            download: self.prefetcher.advance(location),
+            reader: None,
+        };
+        if chunk.download.is_none() {
+            // Request this chunk before the next ones.
+            chunk.open(Weak::new());
+        }
         let end = Offset::new(location.next_offset);
         loop {
             let started = Instant::now();
             let read = tokio::select! {
                 biased;
-                Err(outcome) = self.prefetch(end, messages) => return Err(outcome),
+                never = prefetch(&mut self.prefetcher, &fetcher, end, messages) => match never {},
                 read = chunk.next(&self.share) => read,
             };
             match read {
-                Ok(Some(batches)) => self.deliver_batches(batches).await?,
-                Ok(None) => return self.progress.check_offset(end).map_err(protocol_violation),
+                Ok(Some(read)) => {
+                    let bytes = read.batches.iter().map(Batch::encoded_len).sum();
+                    self.deliver_batches(read).await?;
+                    self.prefetcher.record_progress(bytes);
+                }
+                Ok(None) => {
+                    self.prefetcher.release(location);
+                    return self.progress.check_offset(end).map_err(protocol_violation);
+                }
                 Err(error) => return Err(self.handle_chunk_error(&error, started.elapsed())),
             }
         }
@@ -584,33 +622,6 @@ impl ReadDriver {
         classify_chunk_error(error)
     }
 
-    /// Prefetches the chunks from `end` on as their locations arrive, while permits are free. This
-    /// hides the object store's time to first byte. This method is cancel safe.
-    async fn prefetch(&self, end: Offset, ahead: &mut PeekableResponses) -> CallResult<Infallible> {
-        let budget = &self.progress.options().budget;
-        loop {
-            let item = match ahead.peeked.take() {
-                Some(item) => item,
-                None => next(&mut ahead.messages).await,
-            };
-            let end = ahead
-                .chunks
-                .back()
-                .map_or(end.get(), |(last, _)| last.next_offset);
-            if let Ok(Some(PbItem::Chunk(location))) = &item
-                && location.base_offset == end
-                && let Some(open) = budget.try_prefetch_chunk(location.plain_bytes)
-            {
-                ahead
-                    .chunks
-                    .push_back((location.clone(), self.open(location, open)?));
-            } else {
-                ahead.peeked = Some(item);
-                return pending().await;
-            }
-        }
-    }
-
     /// Resets the failure tracking after progress.
     fn record_progress(&mut self) {
         self.retry.reset();
@@ -623,6 +634,28 @@ impl ReadDriver {
             .send(Ok(item))
             .await
             .map_err(|_gone| ReadCallOutcome::Finished)
+    }
+}
+
+/// Prefetches the chunks from `end` on as their locations arrive. This function is cancel safe.
+async fn prefetch(
+    prefetcher: &mut Prefetcher,
+    fetcher: &Fetcher,
+    end: Offset,
+    ahead: &mut PeekableResponses,
+) -> Infallible {
+    loop {
+        prefetcher.fill(fetcher, &ahead.chunks);
+        if ahead.peeked.is_some() || ahead.chunks.len() == LOCATIONS_PER_READ_MAX {
+            return pending().await;
+        }
+        let end = ahead.chunks.back().map_or(end.get(), |it| it.next_offset);
+        match next(&mut ahead.messages).await {
+            Ok(Some(PbItem::Chunk(location))) if location.base_offset == end => {
+                ahead.chunks.push_back(location);
+            }
+            item => ahead.peeked = Some(item),
+        }
     }
 }
 
@@ -712,31 +745,34 @@ impl ChunkError {
 ///
 /// The chunk is fetched and decoded a few frames ahead of the consumer. Those frames do not count
 /// against the budget, which limits the number of open chunks instead.
-struct ChunkBatches {
-    chunk: ChunkReader,
+struct ChunkBatches<'a> {
+    fetcher: &'a Fetcher,
+    location: &'a pb::ChunkLocation,
     from: Offset,
-    // This field is declared last so that the permit is released after the chunk is closed.
-    _open: Reservation,
+    /// The download that must finish before the chunk is opened.
+    download: Option<PendingObject>,
+    reader: Option<ChunkReader>,
 }
 
-impl ChunkBatches {
-    fn open(
-        fetcher: &Fetcher,
-        location: pb::ChunkLocation,
-        from: Offset,
-        open: Reservation,
-    ) -> Self {
-        let chunk = ChunkReader::located(fetcher, location, chunk::StartPosition::Offset(from));
-        Self {
-            chunk,
-            from,
-            _open: open,
-        }
+impl ChunkBatches<'_> {
+    /// Opens the chunk, unless it is open already.
+    fn open(&mut self, object: Weak<Vec<u8>>) -> &mut ChunkReader {
+        self.reader.get_or_insert_with(|| {
+            let start = chunk::StartPosition::Offset(self.from);
+            ChunkReader::prefetched(self.fetcher, self.location.clone(), object, start)
+        })
     }
 
     /// Returns the next batches, or `None` at the end. The first batch starts at `from`.
     async fn next(&mut self, share: &BudgetShare) -> Result<Option<Batches>, ChunkError> {
-        let Some(mut batches) = self.chunk.next().await? else {
+        let object = if let Some(download) = self.download.take()
+            && let Ok(downloaded) = download.await
+        {
+            downloaded.map_err(ReadError::Store)?
+        } else {
+            Weak::new()
+        };
+        let Some(mut batches) = self.open(object).next().await? else {
             return Ok(None);
         };
         if let Some(first) = batches.first_mut()

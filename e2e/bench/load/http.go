@@ -2,31 +2,62 @@ package main
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"io"
+	"log"
+	"maps"
 	"net/http"
+	"sync"
 )
 
-// httpProducers returns a function that creates producers, each with its own HTTP/1.1 connection.
-func httpProducers(url string, shape shape) func() (producer, error) {
-	var bodies [][]byte
-	for _, records := range distinctAppends(shape) {
-		bodies = append(bodies, append(bytes.Join(records, []byte("\n")), '\n'))
+// HTTP/1.1 has one append in flight per connection. A pusher allows as many in one gRPC call.
+const connectionsMax = 256
+
+// openHTTP shares one pool of connections, which it keeps alive.
+func openHTTP(pusher, handler string, g *generator) producer {
+	go func() {
+		log.Fatal(http.ListenAndServe(handler, &httpHandler{generator: g, positions: map[string]string{}}))
+	}()
+	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: connectionsMax, DisableCompression: true}}
+	// Lasting goroutines keep their stacks, which would otherwise grow in every request.
+	requests := make(chan func())
+	for range connectionsMax {
+		go func() {
+			for request := range requests {
+				request()
+			}
+		}()
 	}
-	return func() (producer, error) {
-		// The buffer holds a whole request, which is then sent with one system call.
-		client := &http.Client{Transport: &http.Transport{WriteBufferSize: len(bodies[0]) + 4096}}
-		return func(_, number int) error { return post(client, url, bodies[number%len(bodies)]) }, nil
+	return func(_ load, stream int, records []record, done func(error)) {
+		requests <- func() { done(post(client, "http://"+pusher+"/v1/streams/"+streamName(stream)+"/records", records)) }
 	}
 }
 
-func post(client *http.Client, url string, body []byte) error {
-	request, err := http.NewRequest(http.MethodPost, url, bytes.NewReader(body))
+type jsonRecord struct {
+	Key   string `json:"key"`
+	Value string `json:"value"`
+}
+
+func post(client *http.Client, url string, records []record) error {
+	body, header := bytes.NewBuffer(records[0].value), http.Header{"Pyramid-Version": {"1"}}
+	if len(records) == 1 {
+		header.Set("Content-Type", "application/json")
+		header.Set("Pyramid-Key", string(records[0].key))
+	} else {
+		header.Set("Content-Type", "application/vnd.pyramid.records+jsonl")
+		body = bytes.NewBuffer(make([]byte, 0, len(records)*recordBytes*5/4))
+		for _, r := range records {
+			if err := json.NewEncoder(body).Encode(jsonRecord{string(r.key), string(r.value)}); err != nil {
+				return err
+			}
+		}
+	}
+	request, err := http.NewRequest(http.MethodPost, url, body)
 	if err != nil {
 		return err
 	}
-	request.Header.Set("Pyramid-Version", "1")
-	request.Header.Set("Content-Type", "application/x-ndjson")
+	request.Header = header
 	response, err := client.Do(request)
 	if err != nil {
 		return err
@@ -37,4 +68,46 @@ func post(client *http.Client, url string, body []byte) error {
 		return fmt.Errorf("append: %s: %s", response.Status, text)
 	}
 	return err
+}
+
+// httpHandler follows docs/reference/push-protocol.md, with its positions in memory.
+type httpHandler struct {
+	generator *generator
+	mutex     sync.Mutex
+	positions map[string]string
+	body      bytes.Buffer
+}
+
+func (h *httpHandler) ServeHTTP(response http.ResponseWriter, request *http.Request) {
+	var push struct {
+		Cursor, Base, Next string
+		Positions          map[string]string
+		Records            []jsonRecord
+	}
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+	h.body.Reset()
+	_, err := h.body.ReadFrom(request.Body)
+	if err == nil {
+		err = json.Unmarshal(h.body.Bytes(), &push)
+	}
+	if err != nil {
+		http.Error(response, err.Error(), http.StatusBadRequest)
+		return
+	}
+	response.Header().Set("Content-Type", "application/json")
+	var position *string
+	if stored, exists := h.positions[push.Cursor]; stored != push.Base {
+		response.WriteHeader(http.StatusConflict)
+		if exists {
+			position = &stored
+		}
+	} else {
+		for _, r := range push.Records {
+			h.generator.receive(record{[]byte(r.Key), []byte(r.Value)})
+		}
+		maps.Copy(h.positions, push.Positions)
+		position = &push.Next
+	}
+	json.NewEncoder(response).Encode(map[string]*string{"position": position})
 }

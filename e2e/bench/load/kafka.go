@@ -1,68 +1,93 @@
 package main
 
 import (
-	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"log"
+	"os"
 	"strconv"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
-)
-
-const (
-	// The client must not split an append. 1,000 records of 1 KiB fit the default limit of a broker.
-	batchBytesMax = 2 << 20
-	// Each stream is a partition of this topic.
-	topic = "bench"
-	// This is zstd.SpeedFastest, which corresponds to Pyramid's level 1.
-	zstdLevel = 1
 )
 
 // kafka is the addresses of the brokers.
 type kafka []string
 
-func runKafka(k kafka, isSynced bool, workload string, shape shape) (report, error) {
-	client, err := k.connect()
-	if err != nil {
+// openKafka uses one topic, with a partition for each stream.
+func openKafka(k kafka, isSynced bool, g *generator) (producer, error) {
+	topic := fmt.Sprint("bench-", g.streams)
+	// A client's linger is fixed, so there is one for each that peers.py tries.
+	clients := map[int]*kgo.Client{}
+	for _, lingerMs := range []int{0, 1, 5} {
+		client, err := k.connect(kgo.ProducerLinger(time.Duration(lingerMs) * time.Millisecond))
+		if err != nil {
+			return nil, err
+		}
+		clients[lingerMs] = client
+	}
+	admin := kadm.NewClient(clients[0])
+	if err := k.createTopic(admin, topic, g.streams); err != nil {
 		return nil, err
 	}
-	admin := kadm.NewClient(client)
-	if workload == "create" {
-		return report{}, k.createTopic(admin, shape.streams)
-	}
-	if err := setSynced(admin, isSynced); err != nil {
+	if err := retry(func() error { return setSynced(admin, topic, isSynced) }); err != nil {
 		return nil, fmt.Errorf("set flush.messages: %w", err)
 	}
-	switch workload {
-	case "append":
-		return k.measureAppends(shape)
-	case "push":
-		return k.measurePushes(shape)
+	if g.hasConsumer {
+		consumer, err := k.connect(kgo.ConsumeTopics(topic), kgo.ConsumerGroup(fmt.Sprint("bench-", os.Getpid())),
+			kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd()))
+		if err != nil {
+			return nil, err
+		}
+		go func() {
+			for {
+				fetches := consumer.PollFetches(background)
+				if err := fetches.Err(); err != nil {
+					log.Print("fetch: ", err)
+				}
+				fetches.EachRecord(func(r *kgo.Record) { g.receive(record{r.Key, r.Value}) })
+			}
+		}()
 	}
-	return nil, errUsage
+	return func(load load, stream int, records []record, done func(error)) {
+		client, pending := clients[load.LingerMs], len(records)
+		if client == nil {
+			log.Fatalf("no client lingers for %d ms; add one in openKafka", load.LingerMs)
+		}
+		// The client calls promises one at a time.
+		var failure error
+		promise := func(_ *kgo.Record, err error) {
+			failure = errors.Join(failure, err)
+			if pending--; pending == 0 {
+				done(failure)
+			}
+		}
+		for _, r := range records {
+			client.Produce(background, &kgo.Record{Topic: topic, Partition: int32(stream), Key: r.key, Value: r.value}, promise)
+		}
+	}, nil
 }
 
-// connect keeps the defaults of acks=all and idempotence. It compresses with zstd, and does not linger.
+// connect keeps the client's defaults of acks=all, idempotence and Snappy.
 func (k kafka) connect(options ...kgo.Opt) (*kgo.Client, error) {
 	return kgo.NewClient(append(options,
 		kgo.SeedBrokers(k...),
 		kgo.DialTLSConfig(&tls.Config{}),
-		kgo.MetadataMinAge(retryInterval),
-		kgo.DefaultProduceTopic(topic),
-		kgo.RecordPartitioner(kgo.ManualPartitioner()),
-		kgo.ProducerBatchCompression(kgo.ZstdCompression().WithLevel(zstdLevel)),
-		kgo.ProducerBatchMaxBytes(batchBytesMax),
-		kgo.ProducerLinger(0))...)
+		kgo.MetadataMinAge(10*retryInterval),
+		kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
 }
 
 // createTopic puts a replica of each partition on every broker, and waits until all leaders respond.
-func (k kafka) createTopic(admin *kadm.Client, partitions int) error {
+func (k kafka) createTopic(admin *kadm.Client, topic string, partitions int) error {
 	configs := map[string]*string{"min.insync.replicas": new(strconv.Itoa(len(k)/2 + 1))}
 	err := retry(func() error {
 		_, err := admin.CreateTopic(background, int32(partitions), int16(len(k)), configs, topic)
+		if errors.Is(err, kerr.TopicAlreadyExists) {
+			return nil
+		}
 		return err
 	})
 	if err != nil {
@@ -78,7 +103,7 @@ func (k kafka) createTopic(admin *kadm.Client, partitions int) error {
 }
 
 // setSynced chooses whether the brokers sync each batch, or leave that to the kernel.
-func setSynced(admin *kadm.Client, isSynced bool) error {
+func setSynced(admin *kadm.Client, topic string, isSynced bool) error {
 	config := kadm.AlterConfig{Op: kadm.DeleteConfig, Name: "flush.messages"}
 	if isSynced {
 		config.Op, config.Value = kadm.SetConfig, new("1")
@@ -88,60 +113,4 @@ func setSynced(admin *kadm.Client, isSynced bool) error {
 		return err
 	}
 	return responses[0].Err
-}
-
-func (k kafka) measureAppends(shape shape) (report, error) {
-	appends := distinctAppends(shape)
-	return measureAppends(shape, func() (producer, error) {
-		if shape.records == 1 {
-			// A flush visits every partition, which would slow down such a small append.
-			client, err := k.connect()
-			return func(stream, number int) error {
-				record := kgo.Record{Partition: int32(stream), Value: appends[number%len(appends)][0]}
-				return client.ProduceSync(background, &record).FirstErr()
-			}, err
-		}
-		// Manual flushing makes each append exactly one batch.
-		client, err := k.connect(kgo.ManualFlushing())
-		records := make([]kgo.Record, shape.records)
-		return func(stream, number int) error {
-			acknowledged, now := kgo.AbortingFirstErrPromise(client), time.Now()
-			for at, value := range appends[number%len(appends)] {
-				records[at] = kgo.Record{Partition: int32(stream), Value: value, Timestamp: now}
-				client.Produce(background, &records[at], acknowledged.Promise())
-			}
-			if err := client.Flush(background); err != nil {
-				return err
-			}
-			return acknowledged.Err()
-		}, err
-	})
-}
-
-func (k kafka) measurePushes(shape shape) (report, error) {
-	producer, err := k.connect()
-	if err != nil {
-		return nil, err
-	}
-	// The first record opens the connections, and is not measured.
-	record := value(shape.recordBytes)
-	first, err := producer.ProduceSync(background, kgo.SliceRecord(record)).First()
-	if err != nil {
-		return nil, err
-	}
-	// A consumer without a group is the fastest, because it commits no offsets.
-	consumer, err := k.connect(kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(first.Offset)}}))
-	if err != nil {
-		return nil, err
-	}
-	if err := consumer.PollFetches(background).Err(); err != nil {
-		return nil, err
-	}
-	send := func(done func(error)) {
-		producer.Produce(background, kgo.SliceRecord(record), func(_ *kgo.Record, err error) { done(err) })
-	}
-	return measurePushes(shape, send, func(ctx context.Context) (int, error) {
-		fetches := consumer.PollFetches(ctx)
-		return fetches.NumRecords(), fetches.Err()
-	})
 }

@@ -1,152 +1,234 @@
 package main
 
 import (
-	"context"
 	"errors"
-	"math/rand/v2"
-	"runtime"
+	"fmt"
 	"slices"
-	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 )
 
 const (
-	// Records repeat after this many bytes, which is too far apart for compression to notice.
-	uniqueBytes = 4 << 20
-	// The history is read repeatedly for this long.
-	readDuration            = time.Second
-	historyRecordsPerAppend = 500
-	// Clients connect on first use. This many appends reach all servers, and are not measured.
-	connectingAppends = 8
+	// The most unacknowledged appends at a fixed rate. This is the default of the NATS client.
+	inFlightMax = 4000
+	// Producers without a fixed rate pause while the consumer lacks this many records.
+	backlogRecordsMax = 20_000
+	// Due times are multiples of this, so that high rates do not spend the cores on waking up.
+	tick = 250 * time.Microsecond
+	// A record that has not arrived this long after the last acknowledgement counts as lost.
+	deliveryTimeout = 30 * time.Second
 	// A new cluster refuses to create a stream until its servers have found each other.
-	clusterTimeout = 180 * time.Second
+	clusterTimeout = 120 * time.Second
 	retryInterval  = 50 * time.Millisecond
 )
 
-var background = context.Background()
-
-// shape is the size and the duration of a load.
-type shape struct {
-	producers, records, recordBytes, seconds, rate, megabytes, streams int
+// A load has either producers, each with one append in flight, or a fixed rate of appends per second.
+type load struct {
+	Producers, Rate, Records int
+	Seconds                  float64
+	// A fixed rate is abandoned once the consumer is this far behind it.
+	BacklogSecondsMax float64 `json:"backlog_seconds_max"`
+	// How long Kafka's client waits for more records.
+	LingerMs int `json:"linger_ms"`
+	// Whether NATS gets the records of an append as an atomic batch, or one by one.
+	IsAtomic bool `json:"is_atomic"`
 }
 
-type report map[string]any
+// A producer starts an append, and calls done when it is acknowledged or has failed. All goroutines share it.
+type producer func(load load, stream int, records []record, done func(error))
 
-// A producer sends the append with the given number to a stream, and waits for the acknowledgement.
-type producer func(stream, number int) error
+// timing has the times of one record, in microseconds since the start of its load. 0 means not yet.
+type timing struct{ due, acknowledged, delivered int64 }
 
-// A consumer waits for the next records, and returns how many arrived together.
-type consumer func(context.Context) (int, error)
+// generator schedules, times and verifies the records of all systems.
+type generator struct {
+	produce     producer
+	streams     int
+	hasConsumer bool
 
-// measureAppends appends as fast as the server acknowledges, with one append in flight per producer.
-func measureAppends(shape shape, connect func() (producer, error)) (report, error) {
-	var started atomic.Int64
-	sendNext := func(send producer) error {
-		// Neighbours differ both in the log and in a stream, so compression finds no repetition.
-		turn := int(started.Add(1) - 1)
-		return send(turn%shape.streams, turn%shape.streams+turn/shape.streams)
+	mutex sync.Mutex
+	begin time.Time
+	// The number of the first record of the current load.
+	first   int
+	timings []timing
+	// The number of records that the consumer has, and of acknowledged ones that it lacks.
+	delivered, missing         int
+	appendError, deliveryError error
+}
+
+func (g *generator) micros(at time.Time) int64 {
+	return at.Sub(g.begin).Microseconds() + 1
+}
+
+func (g *generator) send(load load, due time.Time, done func()) {
+	g.mutex.Lock()
+	index := len(g.timings)
+	for range load.Records {
+		g.timings = append(g.timings, timing{due: g.micros(due)})
 	}
-	producers := make([]producer, shape.producers)
-	err := concurrently(len(producers), func(index int) (err error) {
-		producers[index], err = connect()
-		for range min(connectingAppends, shape.streams) {
-			if err == nil {
-				err = sendNext(producers[index])
+	g.mutex.Unlock()
+	records := make([]record, load.Records)
+	for at := range records {
+		records[at] = newRecord(g.first + index + at)
+	}
+	g.produce(load, (g.first+index)/load.Records%g.streams, records, func(err error) {
+		defer done()
+		now := time.Now()
+		g.mutex.Lock()
+		defer g.mutex.Unlock()
+		if err != nil {
+			g.appendError = err
+			return
+		}
+		for at := index; at < index+load.Records; at++ {
+			g.timings[at].acknowledged = g.micros(now)
+			if g.hasConsumer && g.timings[at].delivered == 0 {
+				g.missing++
 			}
+		}
+	})
+}
+
+// receive is the handler of every consumer.
+func (g *generator) receive(r record) {
+	now := time.Now()
+	number, isIntact := r.number()
+	g.mutex.Lock()
+	defer g.mutex.Unlock()
+	switch index := number - g.first; {
+	case !isIntact || index >= len(g.timings):
+		g.deliveryError = fmt.Errorf("the consumer got a record that was never sent: %q", r)
+	case index < 0:
+	// An append of an earlier load may have failed, and still have been written.
+	case g.timings[index].delivered != 0:
+		g.deliveryError = fmt.Errorf("the consumer got record %d twice", number)
+	default:
+		g.timings[index].delivered = g.micros(now)
+		g.delivered++
+		if g.timings[index].acknowledged != 0 {
+			g.missing--
+		}
+	}
+}
+
+func (g *generator) progress() (delivered, missing int, err error) {
+	g.mutex.Lock()
+	defer g.mutex.Unlock()
+	return g.delivered, g.missing, g.appendError
+}
+
+func (g *generator) reset() {
+	g.mutex.Lock()
+	defer g.mutex.Unlock()
+	g.first += len(g.timings)
+	g.timings = g.timings[:0]
+	g.delivered, g.missing, g.appendError = 0, 0, nil
+	g.begin = time.Now()
+}
+
+// prime appends to every stream, until that succeeds and the consumer has found the end of its stream.
+func (g *generator) prime() error {
+	g.reset()
+	return retry(func() error {
+		var pending sync.WaitGroup
+		slots := make(chan struct{}, setupConcurrency)
+		for range g.streams {
+			slots <- struct{}{}
+			pending.Add(1)
+			g.send(load{Records: 1}, time.Now(), func() { <-slots; pending.Done() })
+		}
+		pending.Wait()
+		delivered, _, err := g.progress()
+		if err != nil {
+			g.reset()
+		} else if g.hasConsumer && delivered == 0 {
+			return errors.New("the consumer gets no records")
 		}
 		return err
 	})
-	if err != nil || shape.seconds == 0 {
-		return report{}, err
-	}
-	latencies, begin := make([][]time.Duration, len(producers)), time.Now()
-	end := begin.Add(time.Duration(shape.seconds) * time.Second)
-	err = concurrently(len(producers), func(index int) error {
-		for sent := time.Now(); sent.Before(end); sent = time.Now() {
-			if err := sendNext(producers[index]); err != nil {
-				return err
+}
+
+func (g *generator) runProducers(load load) {
+	concurrently(load.Producers, func(int) error {
+		acknowledged := make(chan struct{}, 1)
+		for time.Since(g.begin).Seconds() < load.Seconds {
+			if _, missing, err := g.progress(); err != nil {
+				break
+			} else if missing > backlogRecordsMax {
+				time.Sleep(5 * time.Millisecond)
+				continue
 			}
-			latencies[index] = append(latencies[index], time.Since(sent))
+			g.send(load, time.Now(), func() { acknowledged <- struct{}{} })
+			<-acknowledged
 		}
 		return nil
 	})
-	if err != nil {
-		return nil, err
-	}
-	seconds, all := time.Since(begin).Seconds(), slices.Concat(latencies...)
-	return report{"append_count": started.Load(), "rate": rate(len(all)*shape.records, shape, seconds), "latency_ms": latency(all)}, nil
 }
 
-// measurePushes appends at a steady rate. Latency is measured from the time at which a record was due.
-// send starts the append of one record, and calls done when that has been acknowledged or has failed.
-func measurePushes(shape shape, send func(done func(error)), receive consumer) (report, error) {
-	// The goroutine in sleepUntil occupies one of Go's processors.
-	runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 1)
-	count, begin := shape.rate*shape.seconds, time.Now()
-	due := func(number int) time.Time {
-		return begin.Add(time.Duration(number) * time.Second / time.Duration(shape.rate))
+// runFixedRate returns whether it has sent all records. Waiting for the client counts as latency.
+func (g *generator) runFixedRate(load load) bool {
+	var pending sync.WaitGroup
+	defer pending.Wait()
+	slots := make(chan struct{}, inFlightMax)
+	done := func() { <-slots; pending.Done() }
+	for number := range int(float64(load.Rate) * load.Seconds) {
+		due := g.begin.Add((time.Duration(number) * time.Second / time.Duration(load.Rate)).Truncate(tick))
+		sleepUntil(due)
+		delivered, _, err := g.progress()
+		if err != nil || time.Since(g.begin).Seconds()-float64(delivered)/float64(load.Rate*load.Records) > load.BacklogSecondsMax {
+			return false
+		}
+		slots <- struct{}{}
+		pending.Add(1)
+		g.send(load, due, done)
 	}
-	ctx, fail := context.WithCancelCause(background)
-	defer fail(nil)
-	acknowledged := make([]time.Duration, count)
-	var unacknowledged sync.WaitGroup
-	unacknowledged.Add(count)
-	go func() {
-		for number := range count {
-			sleepUntil(due(number))
-			send(func(err error) {
-				acknowledged[number] = time.Since(due(number))
-				if err != nil {
-					fail(err)
-				}
-				unacknowledged.Done()
-			})
-		}
-	}()
-	var pushed []time.Duration
-	for len(pushed) < count {
-		records, err := receive(ctx)
-		if err != nil {
-			fail(err)
-			return nil, context.Cause(ctx)
-		}
-		now := time.Now()
-		for range records {
-			pushed = append(pushed, now.Sub(due(len(pushed))))
-		}
-	}
-	unacknowledged.Wait()
-	return report{"acknowledged_ms": latency(acknowledged), "pushed_ms": latency(pushed)}, context.Cause(ctx)
+	return true
 }
 
-// measureReads appends a history, and then reads all of it repeatedly, each time with a new consumer.
-func measureReads(shape shape, send producer, consume func() (consumer, func(), error)) (report, error) {
-	appendBytes := shape.records * shape.recordBytes
-	appends := (shape.megabytes*1e6 + appendBytes - 1) / appendBytes
-	for number := range appends {
-		if err := send(0, number); err != nil {
-			return nil, err
+// run reports a failed append as a result, and a lost, repeated or changed record as an error.
+func (g *generator) run(load load, timeout time.Duration) (map[string]any, error) {
+	g.reset()
+	isComplete := true
+	if load.Rate > 0 {
+		isComplete = g.runFixedRate(load)
+	} else {
+		g.runProducers(load)
+	}
+	for deadline := time.Now().Add(timeout); ; time.Sleep(time.Millisecond) {
+		if _, missing, _ := g.progress(); missing == 0 {
+			break
+		} else if time.Now().After(deadline) {
+			return nil, fmt.Errorf("the consumer lacks %d acknowledged records after %v", missing, timeout)
 		}
 	}
-	history, passes, begin := appends*shape.records, 0, time.Now()
-	for ; time.Since(begin) < readDuration; passes++ {
-		receive, disconnect, err := consume()
-		if err != nil {
-			return nil, err
-		}
-		for read := 0; read < history; {
-			records, err := receive(background)
-			if err != nil {
-				return nil, err
-			}
-			read += records
-		}
-		disconnect()
+	g.mutex.Lock()
+	defer g.mutex.Unlock()
+	if g.appendError != nil {
+		return map[string]any{"failure": g.appendError.Error()}, g.deliveryError
 	}
-	return report{"from_writer": rate(passes*history, shape, time.Since(begin).Seconds())}, nil
+	if !isComplete || len(g.timings) == 0 {
+		return map[string]any{"failure": "the consumer fell too far behind"}, g.deliveryError
+	}
+	report := map[string]any{"records": len(g.timings), "seconds": time.Since(g.begin).Seconds()}
+	report["acknowledged_ms"] = percentiles(g.timings, func(t timing) int64 { return t.acknowledged })
+	if g.hasConsumer {
+		delivered := func(t timing) int64 { return t.delivered }
+		report["delivered_ms"] = percentiles(g.timings, delivered)
+		report["last_quarter_ms"] = percentiles(g.timings[len(g.timings)*3/4:], delivered)
+	}
+	return report, g.deliveryError
+}
+
+// percentiles are exact, in milliseconds from the due time.
+func percentiles(timings []timing, end func(timing) int64) map[string]float64 {
+	micros := make([]int64, len(timings))
+	for index, timing := range timings {
+		micros[index] = end(timing) - timing.due
+	}
+	slices.Sort(micros)
+	at := func(percent int) float64 { return float64(micros[(len(micros)-1)*percent/100]) / 1e3 }
+	return map[string]float64{"p50": at(50), "p99": at(99)}
 }
 
 // concurrently runs count goroutines, and waits for all of them.
@@ -175,54 +257,4 @@ func retry(attempt func() error) error {
 		}
 		time.Sleep(retryInterval)
 	}
-}
-
-// distinctAppends generates the records of the appends that producers send in rotation.
-func distinctAppends(shape shape) [][][]byte {
-	count := min(max(uniqueBytes/(shape.records*shape.recordBytes), 1), 4096)
-	if shape.seconds == 0 {
-		// The time of a restart includes the start of this program.
-		count = 1
-	}
-	appends := make([][][]byte, count)
-	for number := range appends {
-		for range shape.records {
-			appends[number] = append(appends[number], value(shape.recordBytes))
-		}
-	}
-	return appends
-}
-
-// The records are those of `pyramid bench`. In these templates, $ is a random hexadecimal digit, % a
-// decimal one, and @ one of 16 letters.
-const (
-	orderStart = `{"id":"$$$$$$$$-$$$$-$$$$-$$$$-$$$$$$$$$$$$","type":"order.placed","items":[`
-	orderItem  = `{"sku":"$$$$$$$$$$$$$$","name":"@@@@@@@@@@@@","quantity":1%,"cents":1%%%,"currency":"EUR"}`
-	orderEnd   = `]}`
-)
-
-var alphabets = map[byte]string{'$': "0123456789abcdef", '%': "0123456789", '@': "etaoinshrdlucmfw"}
-
-// value returns an order in JSON with as many items as fit, padded with spaces. A tiny one is cut off.
-func value(size int) []byte {
-	items := max(size+1-len(orderStart)-len(orderEnd), 0) / (len(orderItem) + 1)
-	order := orderStart + strings.Join(slices.Repeat([]string{orderItem}, items), ",")
-	text := []byte(order + strings.Repeat(" ", max(size-len(order)-len(orderEnd), 0)) + orderEnd)[:size]
-	for index, letter := range text {
-		if letter == '$' || letter == '%' || letter == '@' {
-			text[index] = alphabets[letter][rand.IntN(len(alphabets[letter]))]
-		}
-	}
-	return text
-}
-
-func rate(records int, shape shape, seconds float64) report {
-	perSecond := float64(records) / seconds
-	return report{"records_per_second": perSecond, "megabytes_per_second": perSecond * float64(shape.recordBytes) / 1e6}
-}
-
-func latency(times []time.Duration) report {
-	slices.Sort(times)
-	at := func(percent int) float64 { return times[(len(times)-1)*percent/100].Seconds() * 1e3 }
-	return report{"p50": at(50), "p99": at(99), "max": at(100)}
 }

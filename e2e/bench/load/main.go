@@ -1,66 +1,90 @@
-// Command pyramid-load runs the workloads of `pyramid bench` against Kafka, NATS JetStream and the
-// HTTP API of a pusher. The records and the definition of latency are those of `pyramid bench`.
+// Command pyramid-load puts the same load on Pyramid, Kafka and NATS JetStream.
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
-	"flag"
-	"fmt"
+	"io"
+	"log"
 	"os"
+	"runtime"
 	"runtime/debug"
+	"strconv"
 	"strings"
 )
 
 var errUsage = errors.New(`usage:
-  pyramid-load kafka|kafka-synced BROKER[,BROKER...] create|append|push [FLAGS]
-  pyramid-load nats SERVER[,SERVER...] create|append|push|read [FLAGS]
-  pyramid-load http URL append [FLAGS]
+  pyramid-load grpc|http PUSHER,HANDLER STREAMS
+  pyramid-load kafka-synced|kafka-default|nats-synced|nats-default SERVER[,SERVER...] STREAMS
 
-"create" creates the streams that the other workloads use, with a replica on every server. For Kafka,
-they are the partitions of one topic. "push" uses the first stream, and "read" needs it to be empty.
-Kafka and NATS are reached with TLS; SSL_CERT_FILE names their certificate.
-URL is that of the records of an existing stream.`)
+It prints {} once it is connected. It then reads loads as JSON, such as
+{"producers": 64, "records": 1, "seconds": 10}, and prints a report for each.
+A single stream has a consumer. It exits if that does not get every acknowledged record once.
+Pyramid's streams bench-0, bench-1 and so on must exist, and a pusher must deliver to HANDLER.
+Kafka and NATS are reached with TLS; SSL_CERT_FILE names their certificate.`)
+
+// This many streams are created, or get their first record, at a time.
+const setupConcurrency = 32
+
+var background = context.Background()
 
 func main() {
-	// The client shares the cores with the server, so it trades memory for CPU time.
-	debug.SetGCPercent(400)
-	result, err := run(os.Args[1:])
-	if err == nil {
-		err = json.NewEncoder(os.Stdout).Encode(result)
-	}
-	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
+	// The client shares the cores with the servers, so it trades memory for CPU time.
+	debug.SetGCPercent(800)
+	// The goroutine in sleepUntil occupies one of Go's processors.
+	runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 1)
+	if err := run(os.Args[1:]); err != nil {
+		log.Fatal(err)
 	}
 }
 
-func run(args []string) (report, error) {
-	if len(args) < 3 {
-		return nil, errUsage
+func run(args []string) error {
+	if len(args) != 3 {
+		return errUsage
 	}
-	system, address, workload := args[0], args[1], args[2]
-	var shape shape
-	flags := flag.NewFlagSet(workload, flag.ExitOnError)
-	flags.IntVar(&shape.producers, "producers", 1, "concurrent producers, each with its own connections")
-	flags.IntVar(&shape.records, "records", 1, "records per append")
-	flags.IntVar(&shape.recordBytes, "record-bytes", 1024, "size of a record")
-	flags.IntVar(&shape.seconds, "seconds", 3, "duration of the load; with 0, each producer appends once")
-	flags.IntVar(&shape.rate, "rate", 1000, "records per second of push")
-	inFlight := flags.Int("in-flight", 1, "appends in flight per producer; must be 1")
-	flags.IntVar(&shape.megabytes, "megabytes", 60, "size of the history of read")
-	flags.IntVar(&shape.streams, "streams", 1, "number of streams; the appends go to them in turn")
-	flags.Parse(args[3:])
-	if *inFlight != 1 {
-		return nil, errors.New("--in-flight must be 1")
+	streams, err := strconv.Atoi(args[2])
+	if err != nil || streams < 1 {
+		return errUsage
 	}
-	switch servers := strings.Split(address, ","); {
-	case system == "kafka" || system == "kafka-synced":
-		return runKafka(servers, system == "kafka-synced", workload, shape)
-	case system == "nats":
-		return runNats(servers, workload, shape)
-	case system == "http" && workload == "append":
-		return measureAppends(shape, httpProducers(address, shape))
+	g := &generator{streams: streams, hasConsumer: streams == 1}
+	if g.produce, err = open(args[0], strings.Split(args[1], ","), g); err != nil {
+		return err
+	}
+	if err := g.prime(); err != nil {
+		return err
+	}
+	loads := json.NewDecoder(os.Stdin)
+	loads.DisallowUnknownFields()
+	for report := map[string]any{}; err == nil; {
+		if err := json.NewEncoder(os.Stdout).Encode(report); err != nil {
+			return err
+		}
+		var load load
+		if err = loads.Decode(&load); err == io.EOF {
+			return nil
+		} else if err == nil {
+			report, err = g.run(load, deliveryTimeout)
+		}
+	}
+	return err
+}
+
+func open(mode string, addresses []string, g *generator) (producer, error) {
+	switch {
+	case mode == "grpc" && len(addresses) == 2:
+		return openGrpc(addresses[0], addresses[1], g)
+	case mode == "http" && len(addresses) == 2:
+		return openHTTP(addresses[0], addresses[1], g), nil
+	case mode == "kafka-synced" || mode == "kafka-default":
+		return openKafka(addresses, mode == "kafka-synced", g)
+	case mode == "nats-synced" || mode == "nats-default":
+		// Syncing is a setting of the servers.
+		return openNats(addresses, g)
 	}
 	return nil, errUsage
+}
+
+func streamName(stream int) string {
+	return "bench-" + strconv.Itoa(stream)
 }

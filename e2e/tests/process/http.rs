@@ -112,6 +112,15 @@ async fn recipes_are_exact_across_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn key_index_and_database_copy_work_as_documented() {
+    if network::isolate().await.unwrap() {
+        let dir = TestDir::new().unwrap();
+        let server = Postgresql::start(&dir).await.unwrap();
+        run_python("test_history", &server.url).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn recipes_are_exact_across_splits() {
     if network::isolate().await.unwrap() {
         let dir = TestDir::new().unwrap();

@@ -272,7 +272,6 @@ impl TestEnv {
                 .with_directory(self.dir.join("objects"))
                 .with_http(plain)?,
             entropy: Arc::new(SystemEntropy),
-            store_is_faulty: false,
         })
     }
 

@@ -39,6 +39,9 @@ use crate::subscribed_stream::SubscribedStream;
 const FAILURES_WITH_BUFFER_MAX: u32 = 3;
 /// The buffer is also released before a backoff that is longer than this.
 const WAIT_WITH_BUFFER_MAX: Duration = Duration::from_secs(1);
+/// After a failed push, a delivery counts as failing until this many in a row are accepted. A shard
+/// that alternates between failure and success would otherwise set the pace of the others.
+const RECOVERY_PUSHES: u32 = 4;
 
 /// The delivery of one shard. A whole stream is shard 0 of 1.
 pub(super) struct Delivery {
@@ -102,6 +105,8 @@ struct Failures {
     delays: RetryDelays,
     /// The last failed push other than a position check.
     push: Option<FailedPush>,
+    /// The rest of the [`RECOVERY_PUSHES`].
+    recovery_pushes: u32,
     /// Whether a push has timed out, so that the next one needs a retry slot.
     has_timed_out: bool,
     /// The first offsets of the last two pushes of records without a response, if their connections
@@ -113,6 +118,7 @@ impl Failures {
     const NONE: Self = Self {
         delays: RetryDelays::new(),
         push: None,
+        recovery_pushes: 0,
         has_timed_out: false,
         disconnected_at: [None; 2],
     };
@@ -218,6 +224,13 @@ impl Delivery {
     pub(super) fn needs_reservation(&self) -> bool {
         let is_active = matches!(self.progress.activity, Activity::Asking | Activity::Pushing);
         is_active && !self.settings.paused && matches!(self.phase, Phase::Delivering { .. })
+    }
+
+    /// Returns whether the delivery fails now or has only just recovered. Other shards do not wait
+    /// for it then.
+    pub(super) fn is_failing(&self) -> bool {
+        let failures = &self.failures;
+        failures.push.is_some() || failures.delays.failures() > 0 || failures.recovery_pushes > 0
     }
 
     pub(super) fn buffer(&self) -> Option<&ReadBuffer> {

@@ -212,8 +212,9 @@ impl StreamWorker {
 
     /// Moves what was read into the delivery's buffer.
     fn collect(&mut self, delivery: &mut Delivery) {
+        let is_failing = delivery.is_failing();
         if let Some((reader, buffer)) = self.reader.as_mut().zip(delivery.buffer_mut()) {
-            reader.collect(buffer);
+            reader.collect(buffer, is_failing);
         }
     }
 

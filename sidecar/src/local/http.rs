@@ -21,7 +21,6 @@ use axum::extract::{Path, Request, State};
 use axum::http::header::{CONNECTION, HOST, IF_MATCH};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, Version};
-use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -33,11 +32,12 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{PositionToken, Records};
 use pyramid_runtime::Reservation;
 use pyramid_runtime::net;
-use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tonic::Code;
+use tower::ServiceExt as _;
 
 use self::problem::Problem;
 use super::session_pool::SessionPool;
@@ -48,7 +48,6 @@ use crate::routes::Upstream;
 /// The total size of the names and values of the headers of a request, as for gRPC.
 const HEADERS_BYTES_MAX: usize = 16 << 10;
 
-#[derive(Clone)]
 struct HttpApi {
     service: LocalService,
     sessions: Arc<SessionPool>,
@@ -66,12 +65,48 @@ impl HttpApi {
 
 type PathResult<T> = Result<Path<T>, PathRejection>;
 
-/// Returns the API. Requests may name `hosts` as well as loopback.
-pub(super) fn router(
-    service: LocalService,
+/// Serves the API. It uses no middleware, which would box and clone the handler for each request.
+pub(super) struct HttpHandler {
+    router: Router,
     hosts: Vec<String>,
-    sessions: Arc<SessionPool>,
-) -> Router {
+}
+
+impl HttpHandler {
+    /// Creates the handler. Requests may name `hosts` as well as loopback.
+    pub(super) fn new(
+        service: LocalService,
+        hosts: Vec<String>,
+        sessions: Arc<SessionPool>,
+    ) -> Self {
+        let router = router(HttpApi { service, sessions });
+        Self { router, hosts }
+    }
+
+    /// Responds to a request, with `Connection: close` if its body was not read to the end. The
+    /// server may have to close such a connection, and a client that reused it would not know the
+    /// outcome of its next append.
+    pub(super) async fn handle(&self, mut request: Request) -> Response {
+        let mut body_end = None;
+        if request.version() < Version::HTTP_2 && !request.body().is_end_stream() {
+            let (set_read, read) = oneshot::channel();
+            let at_end = async { set_read.send(()).ok().and(None) };
+            request = request.map(|body| Body::new(body.with_trailers(at_end)));
+            body_end = Some(read);
+        }
+        let mut response = match refuse_forgery(&self.hosts, &request) {
+            Ok(()) => self.router.clone().oneshot(request).await.into_response(),
+            Err(problem) => problem.into_response(),
+        };
+        if body_end.is_some_and(|mut it| it.try_recv().is_err()) {
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
+    }
+}
+
+fn router(api: HttpApi) -> Router {
     let no_path = async || {
         let text = "unknown path; use /v1/streams/NAME/records, and write a / in NAME as %2F";
         Problem::invalid(text).with_status(StatusCode::NOT_FOUND)
@@ -88,12 +123,7 @@ pub(super) fn router(
         .route("/v1/streams/{stream}/applied", get(wait_applied))
         .fallback(no_path)
         .method_not_allowed_fallback(no_method)
-        .layer(middleware::from_fn_with_state(
-            Arc::from(hosts),
-            refuse_forgery,
-        ))
-        .layer(middleware::from_fn(close_after_unread_body))
-        .with_state(HttpApi { service, sessions })
+        .with_state(Arc::new(api))
 }
 
 pub(super) fn refusal_response(refusal: Refusal) -> Response {
@@ -108,31 +138,7 @@ pub(super) fn header_bytes(headers: &HeaderMap) -> usize {
         .sum()
 }
 
-/// Adds `Connection: close` to a response that is sent before the end of the request's body. The
-/// server may have to close such a connection, and a client that reused it would not know the outcome
-/// of its next append.
-async fn close_after_unread_body(request: Request, next: Next) -> Response {
-    if request.version() >= Version::HTTP_2 || request.body().is_end_stream() {
-        return next.run(request).await;
-    }
-    let (set_read, mut read) = oneshot::channel();
-    let at_end = async { set_read.send(()).ok().and(None) };
-    let mut response = next
-        .run(request.map(|body| Body::new(body.with_trailers(at_end))))
-        .await;
-    if read.try_recv().is_err() {
-        response
-            .headers_mut()
-            .insert(CONNECTION, HeaderValue::from_static("close"));
-    }
-    response
-}
-
-async fn refuse_forgery(
-    State(hosts): State<Arc<[String]>>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Problem> {
+fn refuse_forgery(hosts: &[String], request: &Request) -> Result<(), Problem> {
     let denied = |text| Err(Refusal::new(Reason::Denied, text).into());
     let in_header = || Authority::try_from(request.headers().get(HOST)?.as_bytes()).ok();
     let authority = request.uri().authority().cloned().or_else(in_header);
@@ -156,7 +162,7 @@ async fn refuse_forgery(
         let problem = Problem::invalid(format!("the headers exceed {HEADERS_BYTES_MAX} bytes"));
         return Err(problem.with_status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
     }
-    Ok(next.run(request).await)
+    Ok(())
 }
 
 fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
@@ -206,7 +212,7 @@ fn cursor_json(value: &str) -> Value {
 }
 
 async fn get_stream(
-    State(api): State<HttpApi>,
+    State(api): State<Arc<HttpApi>>,
     stream: PathResult<String>,
 ) -> Result<Json<Value>, Problem> {
     let request = tonic::Request::new(pb::GetStreamRequest { stream: stream?.0 });
@@ -336,11 +342,22 @@ async fn receive(
     Ok((body::parse(headers, bytes)?, reservation))
 }
 
+/// The response to an append. The default is that of an empty batch.
+#[derive(Default, Serialize)]
+struct AppendResponse {
+    first_offset: Option<u64>,
+    next_offset: Option<u64>,
+    next: Option<PositionToken>,
+    duplicate: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cursor_value: Option<Value>,
+}
+
 async fn append(
-    State(api): State<HttpApi>,
+    State(api): State<Arc<HttpApi>>,
     stream: PathResult<String>,
     request: Request,
-) -> Result<Json<Value>, Problem> {
+) -> Result<Json<AppendResponse>, Problem> {
     let stream = stream?.0;
     let (head, body) = request.into_parts();
     let mut upload = Upload::http(body, head.version, Arc::clone(&api.service.limits));
@@ -354,7 +371,7 @@ async fn append(
         upload.discard().await;
     }
     let options = options?;
-    let (records, _reservation) = receive(upload, &head.headers)
+    let (records, reservation) = receive(upload, &head.headers)
         .await
         .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
     let (stream, upstream) = api.route(&stream)?;
@@ -366,30 +383,44 @@ async fn append(
                 "an empty batch cannot have a condition or a producer",
             ));
         }
-        let nothing =
-            json!({ "first_offset": null, "next_offset": null, "next": null, "duplicate": false });
-        return Ok(Json(nothing));
+        return Ok(Json(AppendResponse::default()));
     }
     let cursor_value = options
         .cursor
         .as_ref()
         .map(|update| cursor_json(&update.next));
-    let request = with_records(pb::AppendRequest { stream, ..options }, records);
+    let mut request = with_records(pb::AppendRequest { stream, ..options }, records);
+    let reservation = Arc::new(reservation);
+    request.records = Bytes::from_owner(ReservedRecords {
+        bytes: request.records,
+        _reservation: Arc::clone(&reservation),
+    });
     let appended = api
         .sessions
         .append(upstream, request)
         .await
         .map_err(strip_redirect)?;
-    let mut response = json!({
-        "first_offset": appended.first_offset,
-        "next_offset": appended.next_offset,
-        "next": appended.next_offset.and_then(|it| token(appended.stream_id, appended.epoch, it)),
-        "duplicate": appended.duplicate,
-    });
-    if let Some((value, fields)) = cursor_value.zip(response.as_object_mut()) {
-        fields.insert("cursor_value".to_owned(), value);
+    Ok(Json(AppendResponse {
+        first_offset: appended.first_offset,
+        next_offset: appended.next_offset,
+        next: appended
+            .next_offset
+            .and_then(|it| token(appended.stream_id, appended.epoch, it)),
+        duplicate: appended.duplicate,
+        cursor_value,
+    }))
+}
+
+/// Records that keep their reservation, because a shared session outlives a client that disconnects.
+struct ReservedRecords {
+    bytes: Bytes,
+    _reservation: Arc<Reservation>,
+}
+
+impl AsRef<[u8]> for ReservedRecords {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
-    Ok(Json(response))
 }
 
 fn with_records(request: pb::AppendRequest, records: Option<Records>) -> pb::AppendRequest {
@@ -415,7 +446,7 @@ struct ProducerQuery {
 }
 
 async fn init_producer(
-    State(api): State<HttpApi>,
+    State(api): State<Arc<HttpApi>>,
     path: PathResult<(String, String)>,
     uri: Uri,
 ) -> Result<Json<Value>, Problem> {
@@ -460,7 +491,7 @@ struct WaitQuery {
 }
 
 async fn wait_applied(
-    State(api): State<HttpApi>,
+    State(api): State<Arc<HttpApi>>,
     stream: PathResult<String>,
     uri: Uri,
 ) -> Result<Json<Value>, Problem> {

@@ -138,6 +138,10 @@ impl ReadBuffer {
             .filter(|_| !is_damage || self.buffered.is_empty())
     }
 
+    pub(crate) fn waits_for_shards(&self) -> bool {
+        self.status.waits_for_shards
+    }
+
     pub(crate) fn interruption(&self) -> Option<&str> {
         self.status.interruption.as_deref()
     }

@@ -7,7 +7,7 @@
 //! - A read is only started for a shard that asks for records where there is none.
 //! - A read ends when no shard is left at its position, because another read has served them.
 //! - If two reads meet, one of them ends.
-//! - A read of history waits for a limited time before it leaves a full shard behind.
+//! - A read of history waits for shards that are full or behind it, unless they fail or hang.
 //!
 //! A whole stream is shard 0 of 1. It has no sibling to wait for, and takes batches as they are.
 //!
@@ -32,7 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::inbox::{Demand, HashedBatch, Inbox, Limits};
-use self::wait::{ALLOWANCE, Wait};
+use self::wait::{Backlog, ShardProgress};
 use super::buffer::ReadBuffer;
 use super::stream::{ReadContext, ReadStatus, STALL_TIMEOUT};
 
@@ -108,7 +108,9 @@ impl SharedReads {
         let inbox = Inbox::new(cursor.shard, position);
         let state = ShardState {
             inbox,
-            allowance: ALLOWANCE,
+            consumed: position.offset,
+            progress_at: now,
+            is_failing: false,
             error: None,
             stream_next: position.offset,
             is_held: false,
@@ -178,8 +180,9 @@ impl ShardReader {
         }
     }
 
-    /// Moves what was read into `buffer`, and asks for more if that has few records.
-    pub(crate) fn collect(&mut self, buffer: &mut ReadBuffer) {
+    /// Moves what was read into `buffer`, and asks for more if that has few records. No read waits
+    /// for a shard that `is_failing`.
+    pub(crate) fn collect(&mut self, buffer: &mut ReadBuffer, is_failing: bool) {
         self.collected_at = Instant::now();
         let mut group = self.group.lock();
         let limits = group.limits();
@@ -188,7 +191,12 @@ impl ShardReader {
             .get_mut(&self.id)
             .expect("only its reader removes a shard");
         shard.is_held = false;
-        let has_consumed = shard.inbox.consume(buffer.position().offset, limits);
+        shard.is_failing = is_failing;
+        if shard.consumed < buffer.position().offset {
+            shard.consumed = buffer.position().offset;
+            shard.progress_at = self.collected_at;
+        }
+        shard.inbox.consume(shard.consumed, limits);
         let batches = std::mem::take(&mut shard.inbox.batches);
         let scanned = shard.inbox.scanned;
         let needs_read = shard.needs_read_at(scanned);
@@ -200,18 +208,16 @@ impl ShardReader {
         };
         // A whole stream that has given up its chunk first pushes what it has.
         let may_start = self.is_shared || (buffer.is_empty() && batches.is_empty());
-        let read = reads.values_mut().find(|read| read.position == scanned);
+        let read = reads.values().find(|read| read.position == scanned);
         if let Some(read) = read.filter(|_| shard.error.is_none()) {
             status = read.status.clone();
-            if let Some(wait) = read.wait.as_mut().filter(|_| has_consumed) {
-                wait.charge(&mut shard.allowance, self.collected_at);
-            }
-            if needs_read || has_consumed {
+            if needs_read {
                 read.demand.notify_one();
             }
         } else if needs_read && may_start {
             group.start_read(Arc::clone(&self.group), scanned, self.joined_at);
         }
+        group.wake_waiting_reads();
         buffer.extend(batches, scanned, status);
     }
 }
@@ -222,6 +228,7 @@ impl Drop for ShardReader {
         let ReadGroup { shards, reads, .. } = &mut *group;
         shards.remove(&self.id);
         reads.retain(|_, read| shards.values().any(|shard| shard.is_at(read.position)));
+        group.wake_waiting_reads();
     }
 }
 
@@ -239,8 +246,11 @@ struct ReadGroup {
 
 struct ShardState {
     inbox: Inbox,
-    /// The time that waiting reads can still charge to the shard.
-    allowance: Duration,
+    /// The offset up to which the application has the shard's records.
+    consumed: Offset,
+    /// When `consumed` last grew, or the shard took a batch while it had nothing to push.
+    progress_at: Instant,
+    is_failing: bool,
     /// The error of a read at the shard's position. The shard takes nothing after it.
     error: Option<read::Error>,
     /// The end of the stream as a read has reported it, which may have failed since.
@@ -254,17 +264,33 @@ struct ReadState {
     /// The position of the next batch that the read offers.
     position: Position,
     status: ReadStatus,
-    /// Whether the read has ever been live. The status forgets that with each new call.
-    has_caught_up: bool,
-    /// Set while the read waits for full shards.
-    wait: Option<Wait>,
-    /// Signals that a shard at that position may need records, or have room for them.
+    backlog: Backlog,
+    /// Signals that a shard at that position may need records, or that a wait may be over.
     demand: Arc<Notify>,
     // Dropping the task closes the read.
     _task: JoinSet<Option<()>>,
 }
 
+/// What a read does next.
+#[derive(Clone, Copy)]
+enum ReadStep {
+    Continue,
+    /// No shard asks for records.
+    Idle,
+    /// A slower shard has until then to make progress.
+    WaitUntil(Instant),
+}
+
 impl ShardState {
+    fn progress(&self) -> ShardProgress {
+        ShardProgress {
+            scanned: self.inbox.scanned,
+            is_full: self.inbox.demand == Demand::Full,
+            is_failing: self.is_failing || self.error.is_some(),
+            progress_at: self.progress_at,
+        }
+    }
+
     fn is_at(&self, position: Position) -> bool {
         self.inbox.scanned == position && self.error.is_none()
     }
@@ -309,41 +335,33 @@ impl ReadGroup {
             ReadState {
                 position,
                 status,
-                has_caught_up: false,
-                wait: None,
+                backlog: Backlog::default(),
                 demand,
                 _task: task,
             },
         );
     }
 
-    /// Returns whether a shard needs the next batch of a read, or `None` if the read has ended.
-    fn is_needed(&self, id: u64) -> Option<bool> {
-        let position = self.reads.get(&id)?.position;
-        Some(
-            self.shards
-                .values()
-                .any(|shard| shard.needs_read_at(position)),
-        )
+    /// Decides what a read does next, and notes a wait in its status. Returns `None` if it has ended.
+    fn plan_step(&mut self, id: u64, now: Instant) -> Option<ReadStep> {
+        let read = self.reads.get_mut(&id)?;
+        let shards = self.shards.values();
+        let step = if shards.clone().any(|it| it.needs_read_at(read.position)) {
+            shards
+                .filter_map(|it| read.backlog.wait_until(read.position, it.progress(), now))
+                .max()
+                .map_or(ReadStep::Continue, ReadStep::WaitUntil)
+        } else {
+            ReadStep::Idle
+        };
+        read.status.waits_for_shards = matches!(step, ReadStep::WaitUntil(_));
+        Some(step)
     }
 
-    /// Starts or continues the wait of a read for the full shards at its position. Returns when to
-    /// check again, or `None` if the wait is over. A read does not wait once it has caught up, or
-    /// while another one needs its chunk or its memory.
-    fn update_wait(&mut self, id: u64, now: Instant) -> Option<Instant> {
-        let read = self.reads.get_mut(&id)?;
-        let position = read.position;
-        let wait = read.wait.take().unwrap_or(Wait::new(now));
-        if read.has_caught_up || self.context.budget.is_contended() {
-            return None;
+    fn wake_waiting_reads(&self) {
+        for read in self.reads.values().filter(|it| it.status.waits_for_shards) {
+            read.demand.notify_one();
         }
-        let shards = self.shards.values_mut();
-        let full = shards.filter(|it| it.is_at(position) && it.inbox.demand == Demand::Full);
-        let until = full
-            .filter_map(|it| wait.deadline(&mut it.allowance, now))
-            .min()?;
-        read.wait = Some(wait);
-        Some(until)
     }
 
     /// Applies the next item of a read, and returns its batches. An error or a new epoch only
@@ -354,7 +372,7 @@ impl ReadGroup {
         let batches = read
             .status
             .apply(item, &mut read.position.epoch, &self.context.metrics);
-        read.has_caught_up |= read.status.is_live;
+        read.backlog.observe(&read.status);
         if batches.is_none() {
             for shard in self.shards.values_mut().filter(|shard| shard.is_at(before)) {
                 shard.inbox.scanned = read.position;
@@ -375,9 +393,11 @@ impl ReadGroup {
         };
         let start = read.position;
         read.position.offset = hashed.next_offset();
+        read.backlog.record_offer(hashed.buffered_bytes);
+        let now = Instant::now();
         for ShardState {
             inbox,
-            allowance,
+            progress_at,
             error,
             signals,
             ..
@@ -387,10 +407,10 @@ impl ReadGroup {
                 continue;
             }
             if inbox.demand != Demand::Full {
-                inbox.take(hashed, permit, limits);
-                if read.status.is_live {
-                    *allowance = ALLOWANCE;
+                if !inbox.has_records() {
+                    *progress_at = now;
                 }
+                inbox.take(hashed, permit, limits);
             }
             signals.notify(!inbox.batches.is_empty());
         }
@@ -430,11 +450,10 @@ impl ReadGroup {
             // A read that is not live may not have started yet, or may be unable to continue.
             let surplus = if read.status.is_live { id } else { other };
             read.demand.notify_one();
-            let has_caught_up = reads
-                .remove(&surplus)
-                .is_some_and(|read| read.has_caught_up);
-            if let Some(read) = reads.get_mut(&id) {
-                read.has_caught_up |= has_caught_up;
+            if let Some(ended) = reads.remove(&surplus)
+                && let Some(read) = reads.get_mut(&id)
+            {
+                read.backlog.merge(ended.backlog);
             }
         }
         reads.retain(|other, read| {
@@ -462,11 +481,22 @@ impl ReadTask {
         if self.is_shared() {
             self.wait_for_other_shards(start, joined_at).await;
         }
+        loop {
+            self.wait_for_turn().await?;
+            self.read().await;
+            // Unless the read has ended, it keeps its position and its backlog while it is closed.
+            self.group.lock().reads.get_mut(&self.id)?.status = ReadStatus::default();
+        }
+    }
+
+    /// Opens a reader and offers its batches. Returns `None` once the read has ended or has yielded.
+    async fn read(&self) -> Option<()> {
+        let start = self.group.lock().reads.get(&self.id)?.position;
         let archived_only = self.group.lock().archived_only;
         let mut reader = self.context.follow(&self.stream, start, archived_only);
         loop {
             let next = async {
-                self.wait_until_needed().await?;
+                self.wait_or_yield().await?;
                 Some(reader.next().await)
             };
             let item = tokio::select! {
@@ -487,13 +517,12 @@ impl ReadTask {
         self.count != ShardCount::ONE
     }
 
-    /// Offers each batch to the shards. Returns `None` if the read has ended.
+    /// Offers each batch to the shards. Returns `None` if the read has ended or has yielded.
     async fn divide(&self, mut read: Batches) -> Option<()> {
         // What a hung shard holds must not keep the read from using the reserve.
         read.permit.detach();
         for batch in read.batches {
-            self.wait_until_needed().await?;
-            self.wait_for_full_shards().await;
+            self.wait_or_yield().await?;
             match HashedBatch::new(batch, self.count) {
                 Ok(hashed) => self.group.lock().offer(self.id, &hashed, &mut read.permit),
                 Err(error) => {
@@ -535,44 +564,31 @@ impl ReadTask {
         }
     }
 
-    /// Gives the shards that would miss the next batch some time to make room for it.
-    async fn wait_for_full_shards(&self) {
-        let budget = &self.context.budget;
+    /// Waits until the read may continue. Returns `None` if it has ended.
+    async fn wait_for_turn(&self) -> Option<()> {
         loop {
-            let Some(until) = self.group.lock().update_wait(self.id, Instant::now()) else {
-                return;
-            };
-            tokio::select! {
-                biased;
-                () = self.demand.notified() => {}
-                () = sleep_until(until) => {}
-                () = budget.wait_for_chunk_contention() => {}
-                () = budget.wait_for_memory_contention() => {}
+            let step = self.group.lock().plan_step(self.id, Instant::now())?;
+            match step {
+                ReadStep::Continue => return Some(()),
+                ReadStep::Idle => self.demand.notified().await,
+                ReadStep::WaitUntil(until) => tokio::select! {
+                    biased;
+                    () = self.demand.notified() => {}
+                    () = sleep_until(until) => {}
+                },
             }
         }
     }
 
-    /// Waits until a shard needs the next batch. Returns `None` if the read has ended. A shared read
-    /// that is not needed ends as soon as another one waits for a chunk or for memory.
-    async fn wait_until_needed(&self) -> Option<()> {
+    /// Works like [`Self::wait_for_turn`], but also returns `None` as soon as a shared read that
+    /// cannot continue must yield its chunks and its memory to another one.
+    async fn wait_or_yield(&self) -> Option<()> {
         let budget = &self.context.budget;
-        loop {
-            {
-                let mut group = self.group.lock();
-                if group.is_needed(self.id)? {
-                    return Some(());
-                }
-                if self.is_shared() && budget.is_contended() {
-                    group.reads.remove(&self.id);
-                    return None;
-                }
-            }
-            tokio::select! {
-                biased;
-                () = self.demand.notified() => {}
-                () = budget.wait_for_chunk_contention(), if self.is_shared() => {}
-                () = budget.wait_for_memory_contention(), if self.is_shared() => {}
-            }
+        tokio::select! {
+            biased;
+            turn = self.wait_for_turn() => turn,
+            () = budget.wait_for_chunk_contention(), if self.is_shared() => None,
+            () = budget.wait_for_memory_contention(), if self.is_shared() => None,
         }
     }
 }

@@ -86,6 +86,8 @@ pub(crate) struct ReadStatus {
     pub(crate) stream_end: Option<StreamEnd>,
     /// Whether the read has caught up and has received only live records since.
     pub(crate) is_live: bool,
+    /// Whether the read waits for slower shards.
+    pub(crate) waits_for_shards: bool,
     /// The error that terminated the read.
     pub(crate) error: Option<read::Error>,
     /// The reason why the Writer is currently unreachable.

@@ -60,6 +60,48 @@ async fn call_is_reused_until_it_has_been_idle_for_100_ms() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn concurrent_appends_share_a_call_and_keep_their_offsets() {
+    let (writer, pusher) = start().await;
+    let requests: Vec<_> = (0..64).map(|it| post("a", "", &it.to_string())).collect();
+    let responses = join_all(requests.iter().map(|it| exchange(&pusher, it))).await;
+    let values = writer.values("a");
+    assert_eq!(values.len(), 65);
+    for (offset, value) in values.iter().enumerate().skip(1) {
+        let (_, text) = &responses[value.parse::<usize>().unwrap()];
+        assert!(
+            text.contains(&format!(r#""first_offset":{offset},"#)),
+            "{text}"
+        );
+    }
+    assert_eq!(calls(&writer).await, (1, 1));
+    let batches = writer.inspect(|state| state.streams["a"].batches.len());
+    assert!(batches < 16, "{batches}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_in_the_shared_call_fails_no_other_append() {
+    for (reason, status, written) in [(Reason::Denied, 403, 2), (Reason::WalFull, 200, 3)] {
+        let (writer, pusher) = start().await;
+        // This stalls the call from the append after the next one.
+        writer.change(|state| state.stalled_sessions = 1);
+        assert_eq!(append(&pusher, "second").await, 200);
+        let mut connections = Vec::new();
+        for stream in ["b", "b", "missing", "b"] {
+            connections.push(send(&pusher, &post(stream, "", "x")).await);
+            sleep(MILLISECOND).await;
+        }
+        assert_eq!(calls(&writer).await, (1, 1));
+        writer.change(|state| {
+            state.refuse_appends.push_back(refusal(reason));
+            state.stalled_sessions = 0;
+        });
+        let statuses = connections.iter_mut().map(async |it| response(it).await.0);
+        assert_eq!(join_all(statuses).await, [status, 200, 404, 200]);
+        assert_eq!(writer.values("b").len(), written);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn call_carries_at_most_1000_appends() {
     let (writer, pusher) = start().await;
     for _ in 1..999 {
@@ -90,14 +132,18 @@ async fn burst_leaves_64_idle_calls_and_surplus_ones_expire() {
     writer.change(|state| state.append_delay = TICK);
     // The open call would respond without the delay, so it has to expire first.
     sleep(IDLE_TIMEOUT + TICK).await;
-    assert_eq!(
-        join_all((0..65).map(|_| append(&pusher, "x"))).await,
-        [200; 65]
+    // An append with a condition has a session to itself.
+    let request = post(
+        "a",
+        "Pyramid-Key: k\r\nPyramid-Unchanged-Since: 1:1:0\r\n",
+        "x",
     );
+    let conditional = async || exchange(&pusher, &request).await.0;
+    assert_eq!(join_all((0..65).map(|_| conditional())).await, [200; 65]);
     assert_eq!(calls(&writer).await, (66, 64));
     for _ in 0..20 {
         sleep(TICK).await;
-        assert_eq!(append(&pusher, "x").await, 200);
+        assert_eq!(conditional().await, 200);
     }
     assert_eq!(calls(&writer).await, (66, 1));
 }
@@ -204,7 +250,7 @@ async fn append_reaches_a_recreated_stream() {
     writer.create("a");
     assert_eq!(append(&pusher, "new").await, 200);
     assert_eq!(writer.values("a"), ["new"]);
-    assert_eq!(calls(&writer).await, (2, 1));
+    assert_eq!(calls(&writer).await, (2, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
-//! Tests what the shards of a stream cost the Writer and the object store, and that they do not
-//! wait for each other.
+//! Tests what the shards of a stream cost the Writer and the object store, and that a hung one
+//! does not stop the others.
 
 use std::time::Duration;
 

@@ -35,7 +35,7 @@ const UNIQUE_BYTES: usize = 4 << 20;
 pub(super) const CONCURRENT_CALLS: usize = 32;
 
 // In these templates of a record, `$` is a random hexadecimal digit, `%` a decimal one, and `@` one
-// of 16 letters. e2e/bench/load/load.go generates the same records for other systems.
+// of 16 letters. e2e/bench/load/records.go generates the same records for other systems.
 const ORDER_START: &str =
     r#"{"id":"$$$$$$$$-$$$$-$$$$-$$$$-$$$$$$$$$$$$","type":"order.placed","items":["#;
 const ORDER_ITEM: &str =

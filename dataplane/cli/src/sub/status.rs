@@ -56,7 +56,7 @@ Writer shows each stream once per pusher. A cluster shows 10 rows, or as many as
 shards. The totals in the first line cover all streams.
 
 Each shard has its own row, such as orders#5/32. Its LAG counts all records after its position, also
-those of other shards. If only one shard lags, it has a hot key.
+those of other shards. A shard that always lags most has a hot key.
 
 NEXT is the offset that the next appended record gets. ACCEPTED is the offset that the application
 has stored, and SOURCE is where that position is from:

@@ -11,6 +11,8 @@ use pyramid_protocol::refusal::may_succeed_later;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
+use crate::append::coalesce;
+
 /// The outcome of an append: its offsets, or a refusal with the reason and the effect.
 pub type AppendResult = Result<pb::Appended, Refusal>;
 
@@ -32,6 +34,8 @@ pub(crate) struct UnackedAppend {
     deadline: Instant,
     /// Whether it was in flight when an earlier connection ended, and so may have been written.
     may_be_written: bool,
+    /// The number of its records, if it may be merged with other appends.
+    mergeable_count: Option<u32>,
     observer: Option<Box<dyn AppendObserver>>,
     // The permits hold the session's capacity until the append completes.
     _permits: [OwnedSemaphorePermit; 2],
@@ -50,9 +54,15 @@ impl UnackedAppend {
             result,
             deadline,
             may_be_written: false,
+            mergeable_count: None,
             observer,
             _permits: permits,
         }
+    }
+
+    /// Lets the append share a request with its neighbours, if it is suitable.
+    pub(crate) fn allow_merging(&mut self) {
+        self.mergeable_count = coalesce::mergeable_count(&self.request);
     }
 
     /// Completes the append. `NO_EFFECT` only describes the last attempt, so the effect becomes
@@ -81,10 +91,13 @@ impl UnackedAppend {
 /// The unacknowledged appends of a session. Those in flight on the current connection come first.
 #[derive(Debug, Default)]
 pub(crate) struct AppendQueue {
+    may_resend: bool,
     entries: VecDeque<UnackedAppend>,
     /// The number of `entries` that were handed to the current connection.
     sent: usize,
     sent_with_producer: usize,
+    /// The number of appends in each request that is in flight, oldest first.
+    request_lens: VecDeque<usize>,
     /// Appends that were refused on the current connection and will be resent on the next, in
     /// order.
     resend: VecDeque<UnackedAppend>,
@@ -100,6 +113,13 @@ pub(crate) struct AppendQueue {
 }
 
 impl AppendQueue {
+    pub(crate) fn new(may_resend: bool) -> Self {
+        Self {
+            may_resend,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn push(&mut self, entry: UnackedAppend) {
         if self.broken_streams.contains(&entry.request.stream) {
             entry.complete(Err(session_broken()));
@@ -144,21 +164,39 @@ impl AppendQueue {
         (!full && !self.needs_new_connection()).then_some(request)
     }
 
-    /// Records that the append from [`AppendQueue::next_to_send`] was handed to the connection.
-    pub(crate) fn mark_sent(&mut self) {
-        if let Some(entry) = self.entries.get(self.sent) {
-            self.sent += 1;
-            self.sent_with_producer += usize::from(entry.request.producer.is_some());
-        }
+    /// Returns the next request, whose appends are in flight from now on.
+    pub(crate) fn start_request(&mut self) -> Option<pb::AppendRequest> {
+        let next = self.next_to_send()?;
+        let unsent = self.entries.range(self.sent..);
+        let mergeable = unsent.map_while(|it| Some((&it.request, it.mergeable_count?)));
+        let (request, len) = coalesce::merge(mergeable).unwrap_or_else(|| (next.clone(), 1));
+        self.sent += len;
+        self.sent_with_producer += usize::from(request.producer.is_some());
+        self.request_lens.push_back(len);
+        Some(request)
     }
 
-    /// Applies a response to the oldest in-flight append. Returns false if none is in flight.
-    pub(crate) fn handle_response(&mut self, result: AppendResult) -> bool {
-        if self.sent == 0 {
+    /// Applies a response to the oldest in-flight request. Returns false if none is in flight.
+    pub(crate) fn handle_response(&mut self, mut result: AppendResult) -> bool {
+        let Some(len) = self.request_lens.pop_front() else {
             return false;
+        };
+        for _ in 1..len {
+            let count = self.entries.front().and_then(|it| it.mergeable_count);
+            let count = count.expect("a merged append has a count");
+            self.resolve_oldest(match &mut result {
+                Ok(merged) => Ok(coalesce::split_off(merged, count)),
+                Err(refusal) => Err(refusal.clone()),
+            });
         }
+        self.resolve_oldest(result);
+        true
+    }
+
+    /// Completes the oldest in-flight append, or sets it aside to be resent.
+    fn resolve_oldest(&mut self, result: AppendResult) {
         let Some(mut entry) = self.entries.pop_front() else {
-            return false;
+            return;
         };
         self.sent -= 1;
         self.sent_with_producer -= usize::from(entry.request.producer.is_some());
@@ -179,6 +217,8 @@ impl AppendQueue {
                 self.resend.push_back(UnackedAppend {
                     deadline: effective_deadline(entry.deadline, extended),
                     may_be_written: entry.may_be_written || maybe_written,
+                    // A Writer that is short of room may still have enough for one append.
+                    mergeable_count: None,
                     ..entry
                 });
             }
@@ -188,12 +228,12 @@ impl AppendQueue {
                 self.drop_unsent_of_broken_streams();
             }
         }
-        true
     }
 
     /// Returns whether the append should be resent after this refusal.
     fn is_retryable(&self, entry: &UnackedAppend, refusal: &Refusal) -> bool {
-        if refusal.effect() != Effect::NoEffect && entry.request.producer.is_none() {
+        let is_safe = refusal.effect() == Effect::NoEffect || entry.request.producer.is_some();
+        if !self.may_resend || !is_safe {
             return false;
         }
         if refusal.reason() == Reason::SessionBroken {
@@ -215,11 +255,11 @@ impl AppendQueue {
     }
 
     /// Handles the end of a connection. The Writer may still write the first `taken` in-flight
-    /// appends, but not the others. Appends that do not fail here are resent in their original
+    /// requests, but not the others. Appends that do not fail here are resent in their original
     /// order.
     pub(crate) fn handle_disconnect(&mut self, taken: usize, now: Instant, cause: &Refusal) {
         let resend = std::mem::take(&mut self.resend);
-        let taken = resend.len() + taken.min(self.sent);
+        let taken = resend.len() + self.request_lens.drain(..).take(taken).sum::<usize>();
         let refused = resend.len();
         let entries = resend.into_iter().chain(std::mem::take(&mut self.entries));
         let mut kept = VecDeque::new();
@@ -229,7 +269,7 @@ impl AppendQueue {
             let interrupted = (refused..taken).contains(&index);
             entry.may_be_written |= interrupted;
             let stream = &entry.request.stream;
-            if self.broken_streams.contains(stream) {
+            if self.may_resend && self.broken_streams.contains(stream) {
                 entry.complete(Err(session_broken()));
             } else if interrupted && entry.request.producer.is_none() {
                 self.broken_streams.insert(stream.clone());
@@ -239,6 +279,13 @@ impl AppendQueue {
                      the stream to see whether it was written"
                 );
                 entry.complete(Err(Refusal::unknown(Reason::Unavailable, message)));
+            } else if !self.may_resend {
+                self.broken_streams.insert(stream.clone());
+                entry.complete(Err(Refusal {
+                    effect: Effect::NoEffect.into(),
+                    retry: true,
+                    ..cause.clone()
+                }));
             } else if effective_deadline(entry.deadline, extended) <= answered_at {
                 self.broken_streams.insert(stream.clone());
                 let message = format!("append timed out: {}", cause.message);
@@ -272,6 +319,7 @@ fn session_broken() -> Refusal {
 mod tests {
     use std::sync::Arc;
 
+    use pyramid_protocol::Records;
     use tokio::sync::{Semaphore, oneshot};
 
     use super::*;
@@ -280,7 +328,7 @@ mod tests {
 
     /// Creates a queue of appends. Those with an upper-case stream name have a producer.
     fn queue_of(streams: &[&str]) -> (AppendQueue, Vec<ResultReceiver>) {
-        let mut queue = AppendQueue::default();
+        let mut queue = AppendQueue::new(true);
         let callers = streams
             .iter()
             .map(|stream| push(&mut queue, stream))
@@ -300,7 +348,7 @@ mod tests {
         let request = pb::AppendRequest {
             stream: stream.to_lowercase(),
             producer,
-            ..pb::AppendRequest::default()
+            ..Records::from_values(["x", "y"]).unwrap().request("")
         };
         let slots = Arc::new(Semaphore::new(2));
         let permit = || Arc::clone(&slots).try_acquire_owned().unwrap();
@@ -318,7 +366,7 @@ mod tests {
     fn send_all(queue: &mut AppendQueue) -> usize {
         let mut sent = 0;
         while queue.next_to_send().is_some() {
-            queue.mark_sent();
+            queue.start_request();
             sent += 1;
         }
         sent
@@ -345,6 +393,55 @@ mod tests {
 
     fn wal_full() -> Refusal {
         Refusal::new(Reason::WalFull, "test")
+    }
+
+    fn merging_queue_of(streams: &[&str]) -> (AppendQueue, Vec<ResultReceiver>) {
+        let (mut queue, callers) = queue_of(streams);
+        for entry in &mut queue.entries {
+            entry.allow_merging();
+        }
+        (queue, callers)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn merged_appends_get_their_own_offsets() {
+        let (mut queue, mut callers) = merging_queue_of(&["a", "a", "a", "A", "a"]);
+        assert_eq!(send_all(&mut queue), 3);
+        let appended = |first, next| pb::Appended {
+            first_offset: Some(first),
+            next_offset: Some(next),
+            epoch: 3,
+            ..pb::Appended::default()
+        };
+        assert!(queue.handle_response(Ok(appended(10, 16))));
+        let results: Vec<_> = callers
+            .iter_mut()
+            .flat_map(ResultReceiver::try_recv)
+            .collect();
+        assert_eq!(results, [10, 12, 14].map(|it| Ok(appended(it, it + 2))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_request_is_resent_as_single_appends() {
+        let (mut queue, _callers) = merging_queue_of(&["a", "a", "a"]);
+        assert_eq!(send_all(&mut queue), 1);
+        refuse(&mut queue, Reason::WalFull);
+        queue.handle_disconnect(0, Instant::now(), &wal_full());
+        assert_eq!(send_all(&mut queue), 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_appends_of_a_lost_request_are_unknown() {
+        let (mut queue, mut callers) = merging_queue_of(&["a", "a", "b", "a"]);
+        queue.may_resend = false;
+        assert_eq!(send_all(&mut queue), 3);
+        let lost = Refusal::unknown(Reason::Unavailable, "test");
+        queue.handle_disconnect(1, Instant::now(), &lost);
+        let unwritten = Some((Reason::Unavailable, Effect::NoEffect));
+        assert_eq!(
+            failures(&mut callers),
+            [UNKNOWN_OUTCOME, UNKNOWN_OUTCOME, unwritten, unwritten]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -390,7 +487,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lost_append_breaks_its_stream() {
         let (mut queue, mut callers) = queue_of(&["a", "a", "A", "b"]);
-        queue.mark_sent();
+        queue.start_request();
         queue.handle_disconnect(1, Instant::now(), &wal_full());
         assert_eq!(
             failures(&mut callers),
@@ -421,7 +518,7 @@ mod tests {
     async fn transiently_refused_appends_are_resent_first() {
         let (mut queue, mut callers) = queue_of(&["a", "b", "a", "a"]);
         for _ in 0..3 {
-            queue.mark_sent();
+            queue.start_request();
         }
         refuse(&mut queue, Reason::Unavailable);
         assert!(queue.needs_new_connection() && queue.next_to_send().is_none());
@@ -436,8 +533,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn permanent_refusal_is_not_retried() {
         let (mut queue, mut callers) = queue_of(&["a", "a", "a", "b"]);
-        queue.mark_sent();
-        queue.mark_sent();
+        queue.start_request();
+        queue.start_request();
         refuse(&mut queue, Reason::WrongOffset);
         refuse(&mut queue, Reason::SessionBroken);
         let wrong = Some((Reason::WrongOffset, Effect::NoEffect));
@@ -453,7 +550,7 @@ mod tests {
     async fn timeout_reports_the_last_reason_and_effect() {
         let (mut queue, mut callers) = queue_of(&["A", "b", "A"]);
         let later = queue.deadline().unwrap();
-        queue.mark_sent();
+        queue.start_request();
         queue.handle_disconnect(1, later - Duration::from_millis(1), &wal_full());
         assert_eq!(failures(&mut callers), [None, None, None]);
         queue.handle_disconnect(0, later + Duration::from_millis(100), &wal_full());
@@ -474,7 +571,7 @@ mod tests {
     async fn unsolicited_response_is_detected() {
         let (mut queue, _callers) = queue_of(&["a"]);
         assert!(!queue.handle_response(Ok(pb::Appended::default())));
-        queue.mark_sent();
+        queue.start_request();
         assert!(queue.handle_response(Ok(pb::Appended::default())));
     }
 

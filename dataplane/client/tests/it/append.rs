@@ -97,6 +97,7 @@ async fn smallest_and_largest_limits_work() {
         in_flight_bytes_max: u32::MAX,
         timeout: Duration::MAX,
         call_age: Duration::MAX,
+        ..Options::default()
     };
     for (options, expected) in [(smallest, [0, 1]), (largest, [2, 3])] {
         let session = AppendSession::new(client(&writer), options);

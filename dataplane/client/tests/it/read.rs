@@ -113,7 +113,8 @@ async fn read_switches_from_chunks_to_live_records() {
     );
     assert_eq!(
         writer.inspect(|state| (state.locations, state.reads)),
-        (20, 2)
+        (20 + 8, 2),
+        "the second call starts 8 chunks early"
     );
 }
 
@@ -474,6 +475,53 @@ async fn small_chunks_are_fetched_in_parallel() {
         "{} calls",
         writer.store.calls() - before
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn downloads_continue_between_calls() {
+    const LATENCY: Duration = Duration::from_millis(30);
+    const PACE: Duration = Duration::from_millis(10);
+    let writer = writer_with_chunks(50).await;
+    for _ in 0..50 {
+        writer
+            .store
+            .fail_next(StoreOperation::Get, Fault::Delay(LATENCY));
+    }
+    let calls = writer.store.calls();
+    let mut reader = reader(&writer, options(&writer));
+    let mut taken = read_records(&mut reader, 12).await;
+    let start = tokio::time::Instant::now();
+    for _ in 1..50 {
+        sleep(PACE).await;
+        taken.extend(read_records(&mut reader, 12).await);
+    }
+    assert_eq!(start.elapsed(), 49 * PACE);
+    assert_eq!(taken, expected_records(&writer, 0)[..600]);
+    assert_eq!(writer.store.calls() - calls, 50);
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_evict_downloads_and_their_reader_continues() {
+    let writer = writer_with_chunks(6).await;
+    let calls = writer.store.calls();
+    let budget = ReadBudget::new(1 << 20);
+    let mut reader = reader(
+        &writer,
+        Options {
+            budget: budget.clone(),
+            ..options(&writer)
+        },
+    );
+    read_records(&mut reader, 12).await;
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(writer.store.calls() - calls, 6);
+    drop(
+        timeout(DEADLINE, budget.share().acquire(1_000_000))
+            .await
+            .unwrap(),
+    );
+    assert_reads_from(&mut reader, &writer, 12).await;
+    assert!(writer.store.calls() - calls > 6);
 }
 
 #[tokio::test(start_paused = true)]

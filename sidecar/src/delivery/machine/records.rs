@@ -92,7 +92,9 @@ impl Delivery {
             self.failures.has_timed_out = false;
             self.take_unparked();
         }
-        let cause = if !is_at_end && inputs.is_memory_contended {
+        let cause = if self.buffer().is_some_and(ReadBuffer::waits_for_shards) {
+            WaitCause::Shards
+        } else if !is_at_end && inputs.is_memory_contended {
             WaitCause::Memory
         } else {
             WaitCause::Writer

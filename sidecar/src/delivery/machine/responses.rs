@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pyramid_protocol::{Position, ShardCount};
 
-use super::Delivery;
+use super::{Delivery, RECOVERY_PUSHES};
 use crate::application::negotiation::{
     PushAction, PushOutcome, PushSummary, has_advanced, next_step, records_before,
 };
@@ -114,6 +114,7 @@ impl Delivery {
             self.size
                 .record_accepted(records, took, self.settings.push_timeout);
             self.omissions.reset();
+            self.failures.recovery_pushes = self.failures.recovery_pushes.saturating_sub(1);
         } else {
             self.track_omissions(position);
         }
@@ -221,6 +222,7 @@ impl Delivery {
                 RetryCause::NotReady | RetryCause::Invalid | RetryCause::Parking => false,
             };
             let moved_from = pushed.base.filter(|_| pushed.is_move);
+            self.failures.recovery_pushes = RECOVERY_PUSHES;
             self.failures.push = Some(FailedPush {
                 first_offset: moved_from.map_or(pushed.first(), |base| base.offset),
                 cause,

@@ -161,6 +161,22 @@ fn timeout_releases_the_records_and_needs_a_retry_slot() {
 }
 
 #[test]
+fn shard_is_failing_until_enough_pushes_in_a_row_succeed() {
+    let mut model = model_with(first_of_two(), &[Good]);
+    model.run_until(sends_records);
+    assert!(!model.delivery.is_failing());
+    model.inject(Fail(Fault::NotReady));
+    model.step();
+    for _ in 0..super::RECOVERY_PUSHES {
+        model.run_until(sends_records);
+        assert!(model.delivery.is_failing());
+        model.step();
+        model.inject(Append(Good));
+    }
+    assert!(!model.delivery.is_failing());
+}
+
+#[test]
 fn record_is_blamed_only_if_the_application_has_seen_it() {
     for (fault, expected) in [
         (Fault::Timeout, [true, true]),

@@ -52,7 +52,7 @@ pub(crate) struct RelayedAppend {
 }
 
 pub(super) async fn append(
-    State(api): State<HttpApi>,
+    State(api): State<Arc<HttpApi>>,
     stream: PathResult<String>,
     request: Request,
 ) -> Result<Response, Problem> {

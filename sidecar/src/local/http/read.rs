@@ -10,6 +10,7 @@
 //! otherwise scan everything since the last record of the key, which may have been trimmed.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -72,7 +73,7 @@ struct JsonFormat {
 }
 
 pub(super) async fn read(
-    State(api): State<HttpApi>,
+    State(api): State<Arc<HttpApi>>,
     stream: PathResult<String>,
     uri: Uri,
     headers: HeaderMap,
@@ -97,7 +98,7 @@ pub(super) async fn read(
         ..start_of(&query, resume_at)?
     };
     let limit = ReadLimit::new(query.max_records, query.max_bytes);
-    let service = api.service;
+    let service = api.service.clone();
     let starting = Box::pin(async move {
         let mut read = LocalRead::open(&service, request)?;
         let (start, _) = read.start().await?;

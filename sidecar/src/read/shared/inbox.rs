@@ -19,6 +19,11 @@ const REFILL_BELOW_BYTES: usize = REFILL_TO_BYTES / 2;
 const REFILL_TO_BYTES: usize = PUSH_BYTES_MAX;
 /// It takes what is read for other shards until it is this far ahead.
 const FULL_BYTES: usize = READ_AHEAD_BYTES;
+/// A full shard then makes this much room, because the read may have to open its chunk again.
+const ROOM_BYTES_MIN: usize = 1 << 20;
+/// A new shard asks for no more of the stream than if the pod had all shards, plus one byte for
+/// this many that it has scanned. Shards arrive one by one, and each reads that distance again.
+const SCANNED_BYTES_PER_EXTRA_BYTE: usize = 16;
 
 /// The memory that a buffered run of records needs besides those records, rounded up. With many
 /// keys, nearly every record is a run of its own.
@@ -29,7 +34,7 @@ pub(super) struct HashedBatch {
     batch: Batch,
     records: Vec<HashedRecord>,
     /// The memory that the records need in the buffers of all shards.
-    buffered_bytes: usize,
+    pub(super) buffered_bytes: usize,
 }
 
 struct HashedRecord {
@@ -128,12 +133,12 @@ pub(super) struct Limits {
 
 impl Demand {
     /// Returns the demand of a shard that holds `own_bytes`, and has scanned `span_bytes` of the
-    /// stream since the first of those records.
+    /// stream since the first of those records, and `total_bytes` since it joined.
     ///
     /// The distance is measured in the stream, so the shards of a read together hold about as much
     /// as one whole stream, however the keys are distributed. A shard that holds less than an equal
     /// part of that is never full.
-    fn next(self, own_bytes: usize, span_bytes: usize, limits: Limits) -> Self {
+    fn next(self, own_bytes: usize, span_bytes: usize, total_bytes: usize, limits: Limits) -> Self {
         let Limits {
             shards,
             local_shards,
@@ -148,9 +153,16 @@ impl Demand {
         } else {
             REFILL_BELOW_BYTES
         };
-        if ahead_bytes < wanted_bytes && own_bytes < read_ahead_bytes {
+        let span_bytes_max = wanted_bytes + total_bytes / SCANNED_BYTES_PER_EXTRA_BYTE;
+        let full_bytes = if self == Self::Full {
+            FULL_BYTES - ROOM_BYTES_MIN
+        } else {
+            FULL_BYTES
+        };
+        if ahead_bytes < wanted_bytes && span_bytes < span_bytes_max && own_bytes < read_ahead_bytes
+        {
             Self::Refill
-        } else if ahead_bytes < FULL_BYTES || own_bytes * local_shards < FULL_BYTES {
+        } else if ahead_bytes < full_bytes || own_bytes * local_shards < full_bytes {
             Self::Accept
         } else {
             Self::Full
@@ -173,7 +185,7 @@ pub(super) struct Inbox {
     unconsumed: VecDeque<(Offset, Totals)>,
 }
 
-/// Running totals of memory. They may wrap, because only their differences are used.
+/// Running totals of memory. They may wrap, which only makes the shard read ahead like a new one.
 #[derive(Clone, Copy, Default)]
 struct Totals {
     own_bytes: usize,
@@ -226,9 +238,8 @@ impl Inbox {
         !self.unconsumed.is_empty()
     }
 
-    /// Notes that the shard has dropped its records before `offset`. Returns whether that made room.
-    pub(super) fn consume(&mut self, offset: Offset, limits: Limits) -> bool {
-        let before = self.unconsumed.len();
+    /// Notes that the shard has dropped its records before `offset`.
+    pub(super) fn consume(&mut self, offset: Offset, limits: Limits) {
         while self
             .unconsumed
             .front()
@@ -237,7 +248,6 @@ impl Inbox {
             self.unconsumed.pop_front();
         }
         self.update_demand(limits);
-        self.unconsumed.len() < before
     }
 
     fn update_demand(&mut self, limits: Limits) {
@@ -247,7 +257,9 @@ impl Inbox {
             .map_or(self.totals, |(_, totals)| *totals);
         let own_bytes = self.totals.own_bytes.wrapping_sub(first.own_bytes);
         let span_bytes = self.totals.scanned_bytes.wrapping_sub(first.scanned_bytes);
-        self.demand = self.demand.next(own_bytes, span_bytes, limits);
+        self.demand = self
+            .demand
+            .next(own_bytes, span_bytes, self.totals.scanned_bytes, limits);
     }
 }
 
@@ -404,15 +416,28 @@ mod tests {
             (Refill, 1, 4 * REFILL_TO_BYTES, alone, Accept),
             (Refill, REFILL_TO_BYTES, REFILL_TO_BYTES, alone, Accept),
             (Accept, FULL_BYTES, FULL_BYTES, alone, Full),
+            (Full, FULL_BYTES - ROOM_BYTES_MIN, 0, LIMITS, Full),
+            (Full, FULL_BYTES - ROOM_BYTES_MIN - 1, 0, LIMITS, Accept),
             (Refill, 99, 99, scarce, Refill),
             (Refill, 100, 100, scarce, Accept),
         ] {
-            let demand = before.next(own_bytes, span_bytes, limits);
+            let demand = before.next(own_bytes, span_bytes, usize::MAX, limits);
             assert_eq!(
                 demand, expected,
                 "{before:?}, {own_bytes}, {span_bytes}, {limits:?}"
             );
         }
+    }
+
+    #[test]
+    fn read_ahead_of_a_new_shard_grows_with_what_it_has_scanned() {
+        let alone = Limits {
+            local_shards: 1,
+            ..LIMITS
+        };
+        let total_bytes = 100 * SCANNED_BYTES_PER_EXTRA_BYTE;
+        let demand = |extra: usize| Refill.next(1, REFILL_TO_BYTES + extra, total_bytes, alone);
+        assert_eq!([99, 100].map(demand), [Refill, Accept]);
     }
 
     #[test]

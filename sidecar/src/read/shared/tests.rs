@@ -15,7 +15,7 @@ use pyramid_storage::object_store::{Fault, StoreOperation};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::wait::ALLOWANCE;
+use super::wait::HUNG_AFTER;
 use super::{JOIN_WAIT, PROGRESS_INTERVAL, ShardReader, SharedReads};
 use crate::metrics::Metrics;
 use crate::read::buffer::ReadBuffer;
@@ -31,7 +31,7 @@ struct Source {
 
 impl Source {
     fn collect(&mut self) {
-        self.reader.collect(&mut self.buffer);
+        self.reader.collect(&mut self.buffer, false);
     }
 
     fn advance(&mut self, stored: Position) -> Result<bool, batch::Error> {
@@ -153,6 +153,14 @@ async fn drain_at(source: &mut Source, end: u64, pace: Duration) -> Vec<u64> {
 
 async fn drain(source: &mut Source, end: u64) -> Vec<u64> {
     drain_at(source, end, Duration::ZERO).await
+}
+
+/// Consumes one record in a push that takes `duration`.
+async fn push_one(source: &mut Source, duration: Duration) {
+    read_until(source, |source| !source.is_empty()).await;
+    let next = source.next_push(usize::MAX, 1).unwrap().next;
+    sleep(duration).await;
+    assert_eq!(source.advance(next), Ok(true));
 }
 
 async fn refusal(source: &mut Source) -> Option<Reason> {
@@ -325,25 +333,120 @@ async fn shards_behind_an_unfair_lock_share_a_backlog() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_or_hung_shard_delays_history_by_its_allowance() {
-    for pace in [Duration::from_millis(100), Duration::from_secs(1000)] {
-        let fixture = Fixture::start(2).await;
-        fixture.append("a", 80, &[0], LARGE_RECORD_BYTES);
-        fixture.append("a", 1, &[1], 1);
-        let mut slow = fixture.open("a", 0, 0);
-        let mut other = fixture.open("a", 1, 0);
-        let started = Instant::now();
-        tokio::select! {
-            biased;
-            offsets = drain(&mut other, 81) => assert_eq!(offsets, [80]),
-            _ = drain_at(&mut slow, 81, pace) => panic!("the slow shard has finished first"),
+async fn slow_shard_shares_one_read_of_history() {
+    let fixture = Fixture::start(2).await;
+    for _ in 0..4 {
+        fixture.append("a", 16, &[0], LARGE_RECORD_BYTES);
+        fixture.writer.ship("a").await;
+    }
+    let mut slow = fixture.open("a", 0, 0);
+    let mut other = fixture.open("a", 1, 0);
+    let pushes = async {
+        for end in 1..=64 {
+            push_one(&mut slow, HUNG_AFTER / 10).await;
+            assert_eq!(slow.position().offset.get(), end);
         }
+    };
+    tokio::join!(pushes, drain(&mut other, 64));
+    assert_eq!(fixture.writer.inspect(|state| state.locations), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_leaves_a_hung_or_failing_shard_behind() {
+    for (is_failing, delay) in [(false, HUNG_AFTER), (true, Duration::ZERO)] {
+        let fixture = Fixture::start(2).await;
+        fixture.append("a", 48, &[0], LARGE_RECORD_BYTES);
+        fixture.append("a", 1, &[1], 1);
+        let mut stuck = fixture.open("a", 0, 0);
+        stuck.reader.collect(&mut stuck.buffer, is_failing);
+        let started = Instant::now();
+        assert_eq!(drain(&mut fixture.open("a", 1, 0), 49).await, [48]);
         let elapsed = started.elapsed();
         assert!(
-            (ALLOWANCE..ALLOWANCE + 3 * JOIN_WAIT).contains(&elapsed),
+            (delay..delay + 3 * JOIN_WAIT).contains(&elapsed),
             "{elapsed:?}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_waits_for_a_shard_behind_it_and_merges() {
+    let fixture = Fixture::start(2).await;
+    fixture.append("a", 64, &[0], LARGE_RECORD_BYTES);
+    fixture.append("a", 1, &[1], 1);
+    let mut rear = fixture.open("a", 0, 0);
+    let mut front = fixture.open("a", 1, 20);
+    for _ in 0..4 {
+        push_one(&mut rear, HUNG_AFTER / 2).await;
+    }
+    front.collect();
+    assert_eq!(
+        (front.scanned().offset.get(), front.waits_for_shards()),
+        (25, true)
+    );
+    drain(&mut rear, 26).await;
+    assert_eq!(rear.reader.group.lock().reads.len(), 1);
+    // A shard that leaves ends the wait for it.
+    sleep(JOIN_WAIT).await;
+    drop(rear);
+    let started = Instant::now();
+    assert_eq!(drain(&mut front, 65).await, [64]);
+    assert!(started.elapsed() < HUNG_AFTER / 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_read_yields_its_chunk_and_continues_later() {
+    let mut fixture = Fixture::start(2).await;
+    fixture.reads.context.budget = ReadBudget::new(20 << 20).partition(6 << 20, 1);
+    fixture.append("a", 48, &[0], LARGE_RECORD_BYTES);
+    fixture.append("a", 1, &[1], 1);
+    fixture.writer.ship("a").await;
+    let mut front = fixture.open("a", 1, 8);
+    let mut rear = fixture.open("a", 0, 0);
+    let started = Instant::now();
+    sleep(10 * JOIN_WAIT).await;
+    fixture.writer.create("b");
+    fixture.append("b", 1, &[0], 1);
+    fixture.writer.ship("b").await;
+    assert_eq!(drain(&mut fixture.open("b", 0, 0), 1).await, [0]);
+    front.collect();
+    assert!(front.waits_for_shards());
+    assert_eq!(drain(&mut rear, 49).await, (0..48).collect::<Vec<_>>());
+    assert_eq!(drain(&mut front, 49).await, [48]);
+    assert!(started.elapsed() < HUNG_AFTER / 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_near_the_end_does_not_wait_for_a_rebuild() {
+    let fixture = Fixture::start(2).await;
+    fixture.append("a", 24, &[0], LARGE_RECORD_BYTES);
+    fixture.append("a", 8, &[1], LARGE_RECORD_BYTES);
+    let _rebuilding = fixture.open("a", 0, 0);
+    let started = Instant::now();
+    assert_eq!(drain(&mut fixture.open("a", 1, 24), 32).await.len(), 8);
+    assert!(started.elapsed() < HUNG_AFTER / 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_that_arrive_one_by_one_share_most_of_history() {
+    let fixture = Fixture::start(32).await;
+    let shards: Vec<u32> = (0..32).collect();
+    fixture.append("a", 64, &shards, 8000);
+    let mut sources = Vec::new();
+    for index in 0..4 {
+        let mut source = fixture.open("a", index, 32 * u64::from(index));
+        sleep(10 * JOIN_WAIT).await;
+        source.collect();
+        // The next shard has to read this part again.
+        assert!(source.scanned().offset.get() <= 16 * 32);
+        assert_eq!(source.reader.group.lock().reads.len(), 1);
+        sources.push(source);
+    }
+    let offsets = join_all(sources.iter_mut().map(|source| drain(source, 64 * 32))).await;
+    assert_eq!(
+        offsets.iter().map(Vec::len).collect::<Vec<_>>(),
+        [64, 63, 62, 61]
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,150 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"iter"
+	"log"
+	"net"
+	"sync"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// The field numbers of dataplane/protocol/proto/pyramid/v1. So few of them need no generated code.
+const (
+	appendStream, appendRecords, appendRefused, refusalMessage = 1, 3, 2, 5
+	batchRecords, recordValue, recordKey                       = 5, 1, 3
+	pushBase, pushBatches, pushNext, pushCursor                = 3, 4, 5, 8
+	pushAccepted, pushWrongOffset, resultPosition              = 1, 2, 1
+)
+
+// A fixed window holds the largest push, and saves the pings with which gRPC would size it.
+const windowBytes = 4 << 20
+
+// openGrpc pipelines all appends in one call. The pusher retries what it can, so a refusal is fatal.
+func openGrpc(pusher, handler string, g *generator) (producer, error) {
+	if err := serveGrpc(handler, g); err != nil {
+		return nil, err
+	}
+	client, err := grpc.NewClient(pusher, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes))
+	if err != nil {
+		return nil, err
+	}
+	call, err := client.NewStream(background, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
+		"/pyramid.v1.Local/Append", grpc.ForceCodec(codec{}))
+	if err != nil {
+		return nil, err
+	}
+	pending := make(chan func(error), inFlightMax)
+	go func() {
+		for {
+			var response message
+			if err := call.RecvMsg(&response); err != nil {
+				log.Fatal("append: ", err)
+			}
+			if refusal := response.field(appendRefused); refusal != nil {
+				log.Fatalf("append: %s", refusal.field(refusalMessage))
+			}
+			(<-pending)(nil)
+		}
+	}()
+	var sending sync.Mutex
+	return func(_ load, stream int, records []record, done func(error)) {
+		var scratch [recordBytes + 64]byte
+		batch := make(message, 0, len(records)*len(scratch))
+		for _, r := range records {
+			batch = batch.with(batchRecords, message(scratch[:0]).with(recordValue, r.value).with(recordKey, r.key))
+		}
+		request := message{}.with(appendStream, []byte(streamName(stream))).with(appendRecords, batch)
+		sending.Lock()
+		defer sending.Unlock()
+		pending <- done
+		// RecvMsg reports why a call has failed.
+		_ = call.SendMsg(request)
+	}, nil
+}
+
+// serveGrpc follows docs/reference/push-protocol.md without shards, with its positions in memory.
+func serveGrpc(address string, g *generator) error {
+	var mutex sync.Mutex
+	positions := map[string]message{}
+	handle := func(_ any, _ context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+		var push message
+		if err := decode(&push); err != nil {
+			return nil, err
+		}
+		mutex.Lock()
+		defer mutex.Unlock()
+		cursor := string(push.field(pushCursor))
+		if stored := positions[cursor]; !bytes.Equal(stored, push.field(pushBase)) {
+			return message{}.with(pushWrongOffset, message{}.with(resultPosition, stored)), nil
+		}
+		for batch := range push.fields(pushBatches) {
+			for r := range batch.fields(batchRecords) {
+				g.receive(record{r.field(recordKey), r.field(recordValue)})
+			}
+		}
+		positions[cursor] = push.field(pushNext)
+		return message{}.with(pushAccepted, message{}.with(resultPosition, positions[cursor])), nil
+	}
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		return err
+	}
+	server := grpc.NewServer(grpc.ForceServerCodec(codec{}), grpc.NumStreamWorkers(1),
+		grpc.StaticStreamWindowSize(windowBytes), grpc.StaticConnWindowSize(windowBytes))
+	server.RegisterService(&grpc.ServiceDesc{ServiceName: "pyramid.v1.Consumer",
+		Methods: []grpc.MethodDesc{{MethodName: "Push", Handler: handle}}}, nil)
+	go func() { log.Fatal(server.Serve(listener)) }()
+	return nil
+}
+
+// message is an encoded protobuf message, or the bytes of a field. An unset one is nil.
+type message []byte
+
+func (m message) with(number protowire.Number, value []byte) message {
+	if value == nil {
+		return m
+	}
+	return protowire.AppendBytes(protowire.AppendTag(m, number, protowire.BytesType), value)
+}
+
+func (m message) fields(wanted protowire.Number) iter.Seq[message] {
+	return func(yield func(message) bool) {
+		for rest := m; len(rest) > 0; {
+			number, _, length := protowire.ConsumeField(rest)
+			if length < 0 {
+				log.Fatal("decode a message: ", protowire.ParseError(length))
+			}
+			if number == wanted {
+				if value, _ := protowire.ConsumeBytes(rest[protowire.SizeTag(number):]); !yield(value) {
+					return
+				}
+			}
+			rest = rest[length:]
+		}
+	}
+}
+
+func (m message) field(number protowire.Number) message {
+	for value := range m.fields(number) {
+		return value
+	}
+	return nil
+}
+
+// codec passes messages through.
+type codec struct{}
+
+func (codec) Name() string { return "proto" }
+
+func (codec) Marshal(value any) ([]byte, error) { return value.(message), nil }
+
+func (codec) Unmarshal(data []byte, value any) error {
+	*value.(*message) = data
+	return nil
+}
