@@ -14,7 +14,7 @@ from harness import RECIPES, ROOT, TestCase
 
 
 def code_blocks(guide):
-    return re.findall(r"(?s)```\w+\n(.*?)```", (ROOT / "docs/guides" / guide).read_text())
+    return re.findall(r"(?s)```\w+\n(.*?)```", (ROOT / guide).read_text())
 
 
 class Guides(TestCase):
@@ -36,7 +36,7 @@ class Guides(TestCase):
         self.start_writer()
 
     def test_index_never_returns_another_record(self):
-        search, table, insert, lookup = code_blocks("find-records-by-key.md")
+        search, table, insert, lookup = code_blocks("docs/guides/find-records-by-key.md")
         db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
         self.reset_database(db)
         db.execute(table)
@@ -72,7 +72,7 @@ class Guides(TestCase):
 
     def test_new_pod_continues_from_a_copy_or_halts(self):
         self.assertTrue(shutil.which("sqlite3"), "sqlite3 is missing (on Debian: apt-get install sqlite3)")
-        take, restore = code_blocks("start-from-a-copy.md")
+        take, restore = code_blocks("docs/guides/start-from-a-copy.md")
         (self.directory / "copies").mkdir()
         self.start_writer()
         pod = []
