@@ -27,10 +27,13 @@ use super::limits::Limits;
 use crate::routes::Upstream;
 use crate::status::append_health::AppendHealth;
 
-/// The time without a success after which a session leaves the pool. It is short because the Writer
-/// reserves memory for each session of each pod. It is also shorter than an election, so that no
-/// append is sent to a leader that went silent and was replaced in that time.
+/// The time after which an idle session leaves the pool. It is short because the Writer reserves
+/// memory for each session of each pod. It is also shorter than an election, so that no append is
+/// sent to a leader that went silent and was replaced in that time.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
+/// The time without a success after which a session with appends in flight leaves the pool. Above a
+/// rate quota, sessions take turns, so the appends of a new one would overtake those that wait here.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of sessions in the pool, for all Writers together.
 const SESSIONS_MAX: usize = 64;
 /// The number of appends after which a session is closed. The Writer remembers each stream of a
@@ -44,7 +47,7 @@ const SESSION_BYTES: usize = 64 << 10;
 
 /// The sessions of the HTTP API that can take an append.
 pub(super) struct SessionPool {
-    /// The sessions and the times at which they expire, oldest first.
+    /// The sessions and the times at which they last entered the pool, oldest first.
     sessions: Mutex<Sessions>,
     /// Is notified when a session enters the pool.
     inserted: Notify,
@@ -77,6 +80,15 @@ impl PooledSession {
             is_shared,
             append_count: 0,
             reservation: None,
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        // Each append in flight has a `SharedSessionGuard`.
+        if Arc::strong_count(&self.session) > 1 {
+            STALL_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
         }
     }
 }
@@ -216,7 +228,7 @@ impl SessionPool {
         if sessions.len() == SESSIONS_MAX {
             sessions.pop_front();
         }
-        sessions.push_back((Instant::now() + IDLE_TIMEOUT, session));
+        sessions.push_back((Instant::now(), session));
         self.inserted.notify_one();
     }
 
@@ -230,12 +242,14 @@ impl SessionPool {
         }
     }
 
-    /// Returns when the next of the remaining sessions expires.
+    /// Returns when the next session may expire, or `None` if none remains.
     fn remove_expired(&self) -> Option<Instant> {
         let mut sessions = self.sessions.lock();
         let now = Instant::now();
-        sessions.retain(|(expires_at, _)| *expires_at > now);
-        sessions.front().map(|(expires_at, _)| *expires_at)
+        sessions.retain(|(since, it)| *since + it.timeout() > now);
+        let expiries = sessions.iter().map(|(since, it)| *since + it.timeout());
+        // A session with appends in flight may become idle at any time.
+        Some(expiries.min()?.min(now + IDLE_TIMEOUT))
     }
 }
 

@@ -102,6 +102,22 @@ async fn refusal_in_the_shared_call_fails_no_other_append() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_append_is_overtaken_only_after_5_seconds() {
+    let (writer, pusher) = start().await;
+    // This stalls the call from the append after the next one.
+    writer.change(|state| state.stalled_sessions = 1);
+    assert_eq!(append(&pusher, "second").await, 200);
+    let _slow = send(&pusher, &post("a", "", "slow")).await;
+    sleep(Duration::from_millis(4_999)).await;
+    let mut queued = send(&pusher, &post("a", "", "queued")).await;
+    sleep(2 * MILLISECOND).await;
+    assert_eq!(append(&pusher, "late").await, 200);
+    writer.change(|state| state.stalled_sessions = 0);
+    assert_eq!(response(&mut queued).await.0, 200);
+    assert_eq!(writer.values("a")[2..], ["late", "slow", "queued"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn call_carries_at_most_1000_appends() {
     let (writer, pusher) = start().await;
     for _ in 1..999 {
