@@ -161,7 +161,7 @@ components:
     OptionalPosition: {type: [string, "null"], description: "A position, or null if there is none."}
     Record:
       type: object
-      description: Reads and pushes have all fields, but a key only if the record has one. An append needs only the value, and is refused if a record or a header has an unknown member.
+      description: Reads and pushes have all fields, but a key only if the record has one, and `erased` only if it is true. An append needs only the value, and is refused if a record or a header has an unknown member.
       not: {required: [key, key_base64]}
       # With oneOf, generators would not make a class.
       if: {required: [value]}
@@ -176,6 +176,7 @@ components:
         value: {type: string, description: The value as text.}
         value_base64: {type: string, contentEncoding: base64, description: Replaces `value` if that is not UTF-8 or has control characters.}
         headers: {type: array, maxItems: 256, items: {$ref: "#/components/schemas/Header"}}
+        erased: {type: boolean, description: "True in the placeholder of an erased record, which has an empty value, no key and no headers. Pushes have no placeholders."}
     Header:
       type: object
       required: [name]

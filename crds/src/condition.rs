@@ -205,10 +205,10 @@ pub mod reasons {
 
     /// `ResolvedRefs`, `ParkingReady`: all Streams are resolved.
     pub const RESOLVED_REFS: &str = "ResolvedRefs";
-    /// `ResolvedRefs`: a referenced Stream does not exist.
+    /// `ResolvedRefs`: a referenced Stream of the Subscription's namespace does not exist.
     pub const STREAM_NOT_FOUND: &str = "StreamNotFound";
-    /// `ResolvedRefs`: a Stream in another namespace does not permit the Subscription's service
-    /// accounts.
+    /// `ResolvedRefs`: a Stream does not let all of the Subscription's service accounts read, or is
+    /// in another namespace and does not exist.
     pub const REF_NOT_PERMITTED: &str = "RefNotPermitted";
     /// `ResolvedRefs`: the Streams are bound to more than one Writer.
     pub const MULTIPLE_WRITERS: &str = "MultipleWriters";

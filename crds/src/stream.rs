@@ -108,8 +108,8 @@ pub struct StreamSpec {
     )]
     pub appenders: Option<Vec<Account>>,
     /// The service accounts that may read. Defaults to all service accounts in the Stream's
-    /// namespace. An empty list allows only Subscriptions in that namespace. Subscriptions in other
-    /// namespaces need an entry in this list.
+    /// namespace. An empty list allows none. Pods that use a Subscription, or append with a
+    /// condition on keys, need this permission too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 32),
@@ -119,7 +119,7 @@ pub struct StreamSpec {
         )
     )]
     pub readers: Option<Vec<Account>>,
-    /// The service accounts that may trim records and seal chunks manually. Defaults to none.
+    /// The service accounts that may trim or erase records, and seal chunks. Defaults to none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 32),
@@ -239,6 +239,10 @@ pub struct StreamStatus {
     /// is over a minute late.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point_time: Option<Time>,
+    /// The progress of the erasures that are under way. It can lag, so only "pyramid stream
+    /// erasures" proves that one is complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erasure: Option<ErasureStatus>,
     /// The current conditions of the Stream. Known types are Ready, Accepted, Programmed, Deleting
     /// and Stalled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -247,4 +251,18 @@ pub struct StreamStatus {
         extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"])
     )]
     pub conditions: Vec<Condition>,
+}
+
+/// The work that remains before no byte of the erased records is stored.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct ErasureStatus {
+    /// The number of requests that are not complete. It can be 0 while repaired chunks are scanned.
+    pub pending_requests: i64,
+    /// The number of records that the current pass has yet to scan, or else the next one.
+    pub unscanned_records: i64,
+    /// What the erasure does or waits for, and what to do about it.
+    pub message: String,
+    /// Whether the erasure has taken longer than the documented bound.
+    pub overdue: bool,
 }

@@ -166,6 +166,7 @@ pub struct SubscriptionSpec {
     #[serde(default)]
     pub target: Target,
     /// The service accounts in this namespace whose Pods may use the Subscription. Defaults to all.
+    /// A Stream that sets spec.readers must list each of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(min = 1, max = 16),

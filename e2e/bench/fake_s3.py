@@ -9,7 +9,7 @@ It checks no signature. Besides the requests of a Writer, it serves:
                   objects that can only be listed and deleted; with {"speed": [SECONDS, BYTES_PER_SECOND]},
                   each request takes SECONDS, plus the time to move its bytes at that rate, and requests
                   do not slow each other down, as in S3
-  GET  /control   the number of objects, and of requests by method and suffix
+  GET  /control   the number of objects, and of requests and their bytes by method and suffix
 """
 
 import asyncio
@@ -33,6 +33,7 @@ class Store:
         # An object is its bytes, or only its length. `keys` is sorted, and keeps deleted keys.
         self.objects, self.keys = {}, []
         self.requests, self.counts = collections.Counter(), collections.Counter()
+        self.bytes = collections.Counter()
         self.delay = 0
 
     async def serve(self, reader, writer):
@@ -57,7 +58,9 @@ class Store:
         if path == "/control":
             return 200, "", self.control(json.loads(body or "{}"))
         key = path[1:].partition("/")[2]
-        self.requests[f"{method} {key[-4:]}"] += 1
+        kind = f"{method} {key[-4:]}"
+        self.requests[kind] += 1
+        self.bytes[kind] += len(body)
         if not key:
             return 200, "", self.list(dict(urllib.parse.parse_qsl(query)))
         if method == "GET" and self.delay:
@@ -72,6 +75,7 @@ class Store:
             return 404, "", error("NoSuchKey")
         first, last = map(int, headers["range"].removeprefix("bytes=").split("-"))
         part = found[first:last + 1]
+        self.bytes[kind] += len(part)
         return 206, f"ETag: {etag(found)}\r\nContent-Range: bytes {first}-{first + len(part) - 1}/{len(found)}\r\n", part
 
     def put(self, key, found, headers, body):
@@ -104,7 +108,7 @@ class Store:
             self.objects.update(dict.fromkeys(added, request["length"]))
             self.counts.update(key[-4:] for key in added)
             self.keys = sorted(self.objects)
-        return json.dumps({"objects": self.counts, "requests": self.requests}).encode()
+        return json.dumps({"objects": self.counts, "requests": self.requests, "bytes": self.bytes}).encode()
 
 
 async def sleep_until(due):

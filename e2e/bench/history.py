@@ -2,7 +2,8 @@
 """Measures how a Writer with 1 GiB copes with a long history, and plots memory and objects.
 
 `large` and `trim` add synthetic references to the checkpoint of a real Writer, whose chunks do not
-exist. `slow` seals real chunks. The object store is `fake_s3.py`. This script needs grpcio-tools.
+exist. `slow` and `erase` seal real chunks. The object store is `fake_s3.py`.
+This script needs grpcio-tools.
 """
 
 import argparse
@@ -16,6 +17,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -41,6 +43,8 @@ messages, services = grpc.protos_and_services("pyramid/v1/writer.proto")
 class Writer(Pyramid):
     """A Writer with its own object store."""
 
+    options = SHORT_WAITS
+
     def __enter__(self):
         self.url, self.listen, self.ops = (f"127.0.0.1:{free_port()}" for _ in range(3))
         self.store = Program([sys.executable, HERE / "fake_s3.py", self.url.split(":")[1]], "ready", self.tools.scratch)
@@ -54,7 +58,7 @@ class Writer(Pyramid):
     def program(self, memory="1GiB"):
         options = ["--object-store", "s3://bench", "--store-endpoint", f"http://{self.url}", "--listen", self.listen,
                    "--admin-listen", "127.0.0.1:0", "--local-listen", "127.0.0.1:0", "--ops-listen", self.ops,
-                   "--max-memory-bytes", memory, *SHORT_WAITS]
+                   "--max-memory-bytes", memory, *self.options]
         keys = {"AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}
         return Program([self.tools.pyramid, "dev", *options], r"(?m)^ready|pyramid stream", self.directory, keys)
 
@@ -224,13 +228,55 @@ def measure_slow(tools, arguments):
     return f"{SLOW_STREAMS} slow streams", "seals per stream", lines
 
 
+def measure_erase(tools, arguments):
+    def fill(chunk):
+        # Random values do not compress, so the stored chunk is almost full.
+        records = [{"key": b"%d-%d" % (chunk, it), "value": os.urandom(1_024)} for it in range(CHUNK_RECORDS)]
+        requests = (messages.AppendRequest(stream="people", records={"records": records[at:at + 500]})
+                    for at in range(0, CHUNK_RECORDS, 500))
+        assert all(it.HasField("appended") for it in calls.Append(requests))
+        writer.stream("seal", "people", "--wait")
+
+    def info():
+        return calls.GetStream(messages.GetStreamRequest(stream="people"))
+
+    chunks, writer = arguments.erased_chunks, Writer(tools)
+    # A short chunk age would seal chunks before they are full.
+    writer.options = ["--recovery-window", "10s", "--chunk-url-lifetime", "2s"]
+    print_line(["affected chunks", "GET per chunk", "PUT per chunk", "DELETE per chunk", "read per TB",
+                "written per TB", "CPU of the scan per TB", "CPU of the pass per TB", "other requests"])
+    print_line(["---"] * 9)
+    with writer:
+        writer.stream("create", "people")
+        calls = writer.calls()
+        for chunk in range(chunks):
+            fill(chunk)
+        assert info().chunk_count == chunks
+        stored_bytes = writer.control()["bytes"]["PUT .pyc"]
+        for affected in (0, chunks):
+            before, start = writer.control(), writer.processor_seconds()
+            keys = (f"--key={chunk}-0" for chunk in range(affected))
+            writer.stream("erase", "people", "--key=nobody", *keys, "--reason=benchmark", "--yes")
+            wait_until(lambda: info().erasure.unscanned_records == 0)
+            scanned = writer.processor_seconds()
+            wait_until(lambda: not info().HasField("erasure"))
+            after, end = writer.control(), writer.processor_seconds()
+            counts, moved = (Counter(after[it]) - Counter(before[it]) for it in ("requests", "bytes"))
+            print_line([f"{affected} of {chunks}",
+                        *(f"{counts[f'{it} .pyc'] / chunks:.1f}" for it in ("GET", "PUT", "DELETE")),
+                        *(f"{moved[f'{it} .pyc'] / stored_bytes:.2f} TB" for it in ("GET", "PUT")),
+                        *(f"{(it - start) / 3600 * 1e12 / stored_bytes:.1f} h" for it in (scanned, end)),
+                        str(sum(count for kind, count in counts.items() if not kind.endswith(".pyc")))])
+
+
 def main():
-    tables = {"large": measure_large, "trim": measure_trim, "slow": measure_slow}
+    tables = {"large": measure_large, "trim": measure_trim, "slow": measure_slow, "erase": measure_erase}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", type=Path, help="the directory with `pyramid`")
     parser.add_argument("--only", choices=tables, help="print only this table")
     parser.add_argument("--seals", type=int, default=10_000, help="how often each slow stream is sealed")
     parser.add_argument("--trimmed-chunks", type=int, default=1_000_000, help="the number of chunks to trim")
+    parser.add_argument("--erased-chunks", type=int, default=64, help="the number of chunks that an erasure searches")
     parser.add_argument("--plots", type=Path, help="the directory for the plots")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:

@@ -289,6 +289,7 @@ pub fn numbered_record(number: u64, value_bytes: usize) -> Record {
         key,
         value: record_body(number, value_bytes).into(),
         headers: Vec::new(),
+        erased: false,
     }
 }
 

@@ -173,8 +173,9 @@ injector:
   # meant to admit such Pods.
   enforce: true
   # The CA bundle with which the API server verifies the webhook, as base64-encoded PEM. If empty,
-  # the operator writes it and needs permission to update its webhook configuration. Otherwise set
-  # it to the roots in the Secret pyramid-ca. A rotation of the root waits until you update it.
+  # the operator writes it and needs permission to update its webhook configuration, with which a
+  # compromised operator can become cluster-admin. Otherwise set it to the roots in the Secret
+  # pyramid-ca. A rotation of the root waits until you update it.
   caBundle: ""
 
 # Certificates. The operator acts as its own CA.

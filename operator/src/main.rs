@@ -70,9 +70,9 @@ fn main() -> ExitCode {
         ops_listen,
         identity_dir: identity,
         check_release,
-        logs: logs::Args { log, log_format },
+        logs: log_args,
     } = Args::parse();
-    if let Err(error) = logs::init(&log, log_format) {
+    if let Err(error) = logs::init(&log_args.filter(), log_args.log_format) {
         return report_error(&error);
     }
     // Panics are only logged, so that one bad Pod cannot take down the webhook.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use kube::Client;
 use kube::runtime::events::Reporter;
+use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::net::TcpAccept;
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, Entropy as _, SystemClock, SystemEntropy};
@@ -295,6 +296,7 @@ async fn serve(
         lifetimes: context.settings.pki,
         clock: Arc::clone(clock),
         metrics: metrics.clone(),
+        audit: AuditLog::default(),
     };
     let listener = tls.accept_anonymous(bind(config.issuer_listen).await?, Protocols::Grpc);
     let serving = issuer::serve(listener, issuer, stopped());

@@ -42,9 +42,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a response, except for `ListSubscriptionStats`.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The page size of `ListConfig`. A full page fits into [`RESPONSE_BYTES_MAX`] even with the
-/// longest names that Kubernetes allows.
-const PAGE_OBJECTS: u32 = 100;
-/// The timeout for all pages of a listing. 100,000 streams take 1,000 calls in sequence, which is
+/// longest names that Kubernetes allows, and an erasure in every stream.
+const PAGE_OBJECTS: u32 = 70;
+/// The timeout for all pages of a listing. 100,000 streams take 1,429 calls in sequence, which is
 /// a few seconds on an idle Writer and much longer on a busy one.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(120);
 /// A listing fails above this many streams and subscriptions. Each takes about 600 bytes of memory.

@@ -507,6 +507,20 @@ impl Writer for LocalService {
         Err(unsupported_call())
     }
 
+    async fn erase(
+        &self,
+        _request: Request<pb::EraseRequest>,
+    ) -> Result<Response<pb::EraseResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn list_erasures(
+        &self,
+        _request: Request<pb::ListErasuresRequest>,
+    ) -> Result<Response<pb::ListErasuresResponse>, Status> {
+        Err(unsupported_call())
+    }
+
     async fn remove_producers(
         &self,
         _request: Request<pb::RemoveProducersRequest>,

@@ -292,10 +292,12 @@ impl WorkerSet {
                 (Some((settings, lease)), None) => self.start(cursor, settings, lease, stop),
                 (None, Some(_)) => {}
                 (None, None) => {
+                    let unreadable = "the stream does not exist, or this pod may not read it; check \
+                                      its name, and add the pod's identity to its readers";
                     self.shared.board.update(&self.key(&cursor), |status| {
                         status.state = PushState::Retrying;
                         unsupported
-                            .unwrap_or("the stream does not exist, or this pod may not read it")
+                            .unwrap_or(unreadable)
                             .clone_into(&mut status.message);
                     });
                 }

@@ -5,6 +5,7 @@
 //! state, so a change of leader or a cancelled search needs no cleanup.
 //!
 //! Every path starts with a random token, because other users and web pages can reach loopback.
+//! Other users also see the arguments of the browser, so it gets a ticket that works only once.
 
 mod access;
 mod monitor;
@@ -13,6 +14,8 @@ mod records;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Stdio;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use anyhow::Context;
 use axum::extract::{Request, State};
@@ -22,7 +25,7 @@ use axum::http::header::{
 };
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use pyramid_runtime::{Entropy, SystemEntropy};
@@ -30,6 +33,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::process::Command;
+use tokio::time::Instant;
 
 use self::monitor::Monitor;
 pub(crate) use self::monitor::Source;
@@ -43,6 +47,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types 'none'";
+
+/// The time in which the browser must use its ticket.
+const TICKET_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The files of the page, with their paths and types.
 const FILES: [(&str, &str, &str); 7] = [
@@ -125,7 +132,10 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let text = format!("The console is at {url}  (press Ctrl-C to stop)");
     ignore_closed(output.print(&text, &json!({ "url": url })))?;
     if !args.no_open {
-        open_browser(&url);
+        open_browser(&format!(
+            "http://{}{}",
+            console.address, console.ticket.path
+        ));
     }
     let monitor = Monitor::new(source, flags, args.chunks);
     monitor.start();
@@ -152,23 +162,61 @@ fn open_browser(url: &str) {
     );
 }
 
+fn random_token() -> String {
+    let mut random = [0; 16];
+    SystemEntropy.fill(&mut random);
+    format!("{:032x}", u128::from_le_bytes(random))
+}
+
+/// A random path that redirects to the page once.
+struct Ticket {
+    path: String,
+    page: String,
+    expires_at: Instant,
+    is_used: AtomicBool,
+}
+
+impl Ticket {
+    fn new(page: String) -> Self {
+        Self {
+            path: format!("/open/{}", random_token()),
+            page,
+            expires_at: Instant::now() + TICKET_LIFETIME,
+            is_used: AtomicBool::new(false),
+        }
+    }
+
+    fn redeem(&self) -> Response {
+        let is_valid = Instant::now() < self.expires_at;
+        let text = if self.is_used.fetch_or(is_valid, Ordering::Relaxed) {
+            "This link was already used. If that was not you, another user of this machine can \
+             read your records: stop the console, and start it with --no-open."
+        } else if is_valid {
+            return Redirect::to(&self.page).into_response();
+        } else {
+            "This link has expired. Open the address that the console printed."
+        };
+        (StatusCode::GONE, text).into_response()
+    }
+}
+
 /// A console that has its port and its token.
 pub(crate) struct Console {
     listener: TcpListener,
     address: SocketAddr,
     token: String,
+    ticket: Arc<Ticket>,
 }
 
 impl Console {
     pub(crate) async fn bind(port: u16) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.with_context(|| format!("listen on port {port}"))?;
-        let mut random = [0; 16];
-        SystemEntropy.fill(&mut random);
-        let token = format!("{:032x}", u128::from_le_bytes(random));
+        let token = random_token();
         Ok(Self {
             address: listener.local_addr()?,
             listener,
+            ticket: Arc::new(Ticket::new(format!("/{token}/"))),
             token,
         })
     }
@@ -190,7 +238,10 @@ impl Console {
     async fn serve(self, monitor: Monitor) -> anyhow::Result<()> {
         let monitor = Arc::new(monitor);
         let path = |path| format!("/{}/{path}", self.token);
+        let ticket = Arc::clone(&self.ticket);
+        let redeem = move || std::future::ready(ticket.redeem());
         let mut router = Router::new()
+            .route(&self.ticket.path, get(redeem))
             .route(&path("api/status"), get(status))
             .route(&path("api/streams"), get(streams))
             .route(&path("api/stream"), get(stream))
@@ -264,4 +315,22 @@ async fn read(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Json<Value> {
     Json(or_error(
         async { records::read(&monitor, &query(&uri)?).await }.await,
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::header::LOCATION;
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn ticket_works_once_and_expires() {
+        let [used, late] = ["/a/", "/b/"].map(|page| Ticket::new(page.to_owned()));
+        advance(TICKET_LIFETIME - Duration::from_millis(1)).await;
+        assert_eq!(used.redeem().headers()[LOCATION], "/a/");
+        assert_eq!(used.redeem().status(), StatusCode::GONE);
+        advance(Duration::from_millis(1)).await;
+        assert_eq!(late.redeem().status(), StatusCode::GONE);
+    }
 }

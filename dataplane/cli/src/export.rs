@@ -134,6 +134,10 @@ async fn salvage(
         printer.warning(loss.to_string())?;
     }
     printer.finish()?;
+    print_notice(
+        "warning: an import may undo erasures, such as those of other epochs: repeat the erasures of \
+         keys after it",
+    );
     let next = salvage.offsets().end;
     print_notice(&format!(
         "exported offsets {from} to {next} (exclusive) of {name} in epoch {epoch}"
@@ -182,6 +186,11 @@ async fn export(
         let is_gap = matches!(loss, Loss::MissingRecords { .. });
         if !is_gap && loss.stream().is_none_or(|stream| stream == name) {
             printer.warning(loss.to_string())?;
+        }
+    }
+    for warning in report.warnings.iter().filter(|it| it.concerns_erasures()) {
+        if warning.stream.as_deref().is_none_or(|it| it == name) {
+            printer.warning(warning.message.clone())?;
         }
     }
     if options.from_chunks {

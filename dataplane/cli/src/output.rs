@@ -45,6 +45,8 @@ pub(crate) struct Output {
     stdout: BufWriter<Stdout>,
     format: OutputFormat,
     is_terminal: bool,
+    /// Whether text output has left out an erased record.
+    has_omitted_record: bool,
 }
 
 impl Output {
@@ -54,6 +56,7 @@ impl Output {
             is_terminal: stdout.is_terminal(),
             stdout: BufWriter::new(stdout),
             format,
+            has_omitted_record: false,
         }
     }
 
@@ -174,6 +177,18 @@ pub(crate) fn print_record(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     match output.format() {
+        // Any line in its place could be taken for a value.
+        OutputFormat::Text if record.erased => {
+            if !output.has_omitted_record {
+                output.has_omitted_record = true;
+                output.flush()?;
+                print_notice(&format!(
+                    "the record at offset {offset} is erased; it and any later erased records are \
+                     left out, and --output json shows their placeholders"
+                ));
+            }
+            Ok(())
+        }
         OutputFormat::Text => output.line(&record.value),
         OutputFormat::Json => output.json(&JsonRecord::new(stream, offset, time_ms, record)),
     }

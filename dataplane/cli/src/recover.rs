@@ -477,6 +477,9 @@ fn note_lines(report: &RecoveryReport) -> Vec<String> {
                 .map(|note| format!("{}: {note}", stream.name)),
         );
     }
+    for stream in &report.erased_streams {
+        lines.push(format!("{stream}: its later erasures are applied too"));
+    }
     for key in &report.rebuilt_objects {
         lines.push(format!(
             "{key} is missing or damaged, and is rebuilt from other objects"
@@ -571,6 +574,7 @@ fn to_json(report: &RecoveryReport, names: &ObjectNames, is_recovered: bool) -> 
         "left_out": report.tail.iter().map(loss_json).collect::<Vec<_>>(),
         "abandoned": abandoned_json(&report.abandoned),
         "warnings": warnings.collect::<Vec<_>>(),
+        "erased_streams": report.erased_streams,
         "rebuilt_objects": report.rebuilt_objects.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "unchecked_chunk_count": report.unchecked_chunks,
         "ignored_objects": ignored.collect::<Vec<_>>(),
@@ -644,6 +648,23 @@ mod tests {
                 "b: intact records from offset 55 on are left out",
                 "a: offsets 55 to 85 (exclusive) are left out: `export`",
             ]
+        );
+    }
+
+    #[test]
+    fn later_erasures_are_in_the_text_and_the_json() {
+        let names = ObjectNames::new("", ClusterId::new([7; 16])).unwrap();
+        let report = RecoveryReport {
+            erased_streams: ["a".to_owned()].into(),
+            ..RecoveryReport::default()
+        };
+        assert_eq!(
+            note_lines(&report),
+            ["a: its later erasures are applied too"]
+        );
+        assert_eq!(
+            to_json(&report, &names, false)["erased_streams"],
+            json!(["a"])
         );
     }
 

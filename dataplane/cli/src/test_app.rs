@@ -227,7 +227,7 @@ async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
     {
         let lines = lines?
             .into_iter()
-            .filter(|line| args.file.is_none() || !line.value.is_empty());
+            .filter(|line| !line.erased && (args.file.is_none() || !line.value.is_empty()));
         samples.extend(lines.map(
             |InputLine {
                  key,
@@ -238,6 +238,7 @@ async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
                 key,
                 value,
                 headers,
+                erased: false,
             },
         ));
     }

@@ -70,6 +70,46 @@ impl Client {
         .await
     }
 
+    /// Erases records, and waits until that is archived. Requires the `manage` permission.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time. The records may then be
+    /// unreadable already. Repeating the request erases nothing more.
+    pub async fn erase(&self, request: pb::EraseRequest) -> Result<pb::EraseResponse, Error> {
+        self.call(request, |mut grpc, request| async move {
+            grpc.erase(request).await
+        })
+        .await
+    }
+
+    /// Lists the pending and the last complete erasures of a stream, ordered by id. Requires the
+    /// `manage` permission.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses a call or does not respond in time.
+    pub async fn list_erasures(&self, stream: &str) -> Result<Vec<pb::Erasure>, Error> {
+        let mut request = pb::ListErasuresRequest {
+            stream: stream.to_owned(),
+            after_id: 0,
+        };
+        let mut erasures = Vec::new();
+        loop {
+            let page = self
+                .call(request.clone(), |mut grpc, it| async move {
+                    grpc.list_erasures(it).await
+                })
+                .await?;
+            let last = page.erasures.last().filter(|_| page.more).map(|it| it.id);
+            erasures.extend(page.erasures);
+            let Some(after_id) = last else {
+                return Ok(erasures);
+            };
+            request.after_id = after_id;
+        }
+    }
+
     /// Removes producers of a stream. Requires the `manage` permission.
     ///
     /// # Errors

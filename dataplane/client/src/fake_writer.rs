@@ -430,6 +430,17 @@ impl FakeWriter {
         });
     }
 
+    /// Erases records that are not shipped yet.
+    pub fn erase(&self, name: &str, is_selected: impl Fn(u64) -> bool) {
+        self.change(|state| {
+            for batch in &mut state.streams.get_mut(name).unwrap().batches {
+                if let Some(erased) = batch.erase(|offset, _| is_selected(offset.get())).unwrap() {
+                    *batch = erased;
+                }
+            }
+        });
+    }
+
     pub fn trim(&self, name: &str, first: u64) {
         self.change(|state| state.streams.get_mut(name).unwrap().first = first);
     }

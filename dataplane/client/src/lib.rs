@@ -28,7 +28,7 @@
 //! let options = append::Options::default();
 //! let mut producer =
 //!     Producer::open(&client, stream.clone(), "shop", ResumeState::New, options).await?;
-//! let record = Record { key: "customer-17".into(), value: "order 1".into(), headers: vec![] };
+//! let record = Record { key: "customer-17".into(), value: "order 1".into(), ..Record::default() };
 //! let records = Records::encode(&[record])?;
 //! // The first await queues the append. The second waits until it is durable.
 //! let appended = producer.append(&records).await.await.map_err(|refusal| refusal.message)?;

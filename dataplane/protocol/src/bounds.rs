@@ -25,6 +25,7 @@ macro_rules! count_max {
     (AttachHello.leases) => { 2 * limits::SUBSCRIPTION_STREAMS_MAX };
     (AttachReport.streams) => { 2 * limits::SUBSCRIPTION_STREAMS_MAX };
     (CursorUpdate.others) => { 2 * limits::CURSOR_OTHERS_MAX };
+    (EraseRequest.$list:ident) => { 2 * limits::ERASURE_SELECTORS_MAX };
     (ReadRequest.chunk_versions) => { 2 * limits::CHUNK_VERSIONS_MAX };
     (WatchRequest.streams) => { 2 * limits::WATCH_STREAMS_MAX };
     (ChangeMembershipRequest.voters) => { 2 * limits::MEMBERS_MAX };

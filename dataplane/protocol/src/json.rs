@@ -49,6 +49,9 @@ pub struct JsonRecord {
     /// A list, because a name can occur more than once.
     #[serde(default)]
     headers: Vec<JsonHeader>,
+    /// Set in the placeholder of an erased record, whose value is empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    erased: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,6 +227,7 @@ impl JsonRecord {
             value,
             value_base64,
             headers,
+            erased: record.erased,
         }
     }
 
@@ -271,6 +275,7 @@ impl JsonRecord {
                 .into_iter()
                 .map(header)
                 .collect::<Result<_, Error>>()?,
+            erased: self.erased,
         })
     }
 }

@@ -41,6 +41,7 @@ pub mod compression;
 pub mod cursor;
 mod drain_token;
 pub mod epoch;
+pub mod erasure;
 mod exit_code;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;

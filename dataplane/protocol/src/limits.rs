@@ -133,6 +133,21 @@ pub const CURSOR_OTHERS_MAX: usize = SHARDS_MAX as usize;
 /// The maximum number of cursors in a response of `ListCursors`.
 pub const CURSORS_PER_PAGE_MAX: usize = 128;
 
+/// The maximum number of keys and offset ranges in one erasure.
+pub const ERASURE_SELECTORS_MAX: usize = 1000;
+
+/// The maximum length of the reason of an erasure, in bytes of UTF-8.
+pub const ERASURE_REASON_BYTES_MAX: usize = 256;
+
+/// The maximum number of erasures of one stream that are not complete.
+pub const PENDING_ERASURES_MAX: usize = 10_000;
+
+/// The number of complete erasures that a stream lists. The older ones stay in effect.
+pub const COMPLETED_ERASURES_MAX: usize = 1000;
+
+/// The maximum number of erasures in a response of `ListErasures`.
+pub const ERASURES_PER_PAGE_MAX: usize = 128;
+
 /// The largest stream or producer id. Every language can represent it exactly.
 pub const ID_MAX: u64 = (1 << 53) - 1;
 

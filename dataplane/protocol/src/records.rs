@@ -15,13 +15,16 @@ use crate::limits::{
 use crate::pb::v1 as pb;
 
 /// The tag of `records` in `Records` and `RecordBatch`: field 5, length-delimited.
-const RECORDS_TAG: u8 = 5 << 3 | 2;
+pub(crate) const RECORDS_TAG: u8 = 5 << 3 | 2;
 /// The protobuf tags of fields 1 and 2: `value` and `headers` in `Record`, and `name` and `value`
 /// in `Header`.
 const FIELD_1_TAG: u8 = 1 << 3 | 2;
 const FIELD_2_TAG: u8 = 2 << 3 | 2;
 /// The tag of `key` in `Record`.
 const KEY_TAG: u8 = 3 << 3 | 2;
+/// The tag of `erased` in `Record`, and the only valid encoding of a record that has that field.
+const ERASED_TAG: u8 = 4 << 3;
+pub(crate) const PLACEHOLDER: [u8; 2] = [ERASED_TAG, 1];
 
 /// The maximum size of a length varint. Five bytes cover every valid length. The decoders of some
 /// languages reject longer varints, so their applications would be stuck at such a record.
@@ -89,6 +92,12 @@ pub enum Error {
          not start with \"{RESERVED_HEADER_PREFIX}\""
     )]
     HeaderName {
+        /// The zero-based index of the record.
+        record: u32,
+    },
+    /// A record has the field `erased`, but is not a placeholder.
+    #[error("record {record} is marked as erased, so it must have no key, value or headers")]
+    Placeholder {
         /// The zero-based index of the record.
         record: u32,
     },
@@ -286,6 +295,9 @@ impl pb::AppendRequest {
 }
 
 fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
+    if rest == PLACEHOLDER {
+        return Ok(());
+    }
     let malformed = Error::Malformed { record };
     if rest.len() > RECORD_BYTES_MAX {
         return Err(Error::RecordTooLong {
@@ -298,6 +310,9 @@ fn check_record(mut rest: &[u8], record: u32) -> Result<(), Error> {
     let mut has_value = false;
     let mut has_key = false;
     while let Some(&tag) = rest.first() {
+        if tag == ERASED_TAG {
+            return Err(Error::Placeholder { record });
+        }
         let content = take_field(&mut rest, tag).ok_or(malformed.clone())?;
         match tag {
             FIELD_1_TAG if !has_value => has_value = true,
@@ -351,6 +366,9 @@ fn check_header(mut rest: &[u8], record: u32) -> Result<usize, Error> {
 /// Consumes one record and returns its key, which is empty if it has none.
 pub(crate) fn take_key<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let mut fields = take_field(rest, RECORDS_TAG)?;
+    if fields == PLACEHOLDER {
+        return Some(&[]);
+    }
     while let Some(&tag) = fields.first() {
         let content = take_field(&mut fields, tag)?;
         if tag == KEY_TAG {

@@ -7,9 +7,11 @@
 //! [`open_files`] and [`fair_limit`] protect servers from their clients, and [`Backoff`] paces
 //! retries. [`duration`] and [`size`] parse the values of flags, and [`past_time`] checks times.
 //! [`cgroup`] reads the memory limit, and a [`Budget`] enforces a part of it.
+//! [`audit`] records what the peers of a server do.
 
 #![warn(missing_docs)]
 
+pub mod audit;
 mod backoff;
 mod budget;
 pub mod cgroup;

@@ -250,6 +250,8 @@ pub struct Peer {
     /// The uid of the identity's Kubernetes namespace, from its certificate. A namespace that is
     /// deleted and recreated gets a new uid and may have a different owner.
     pub namespace_uid: Option<Arc<str>>,
+    /// The serial number of the peer's certificate, in lowercase hexadecimal.
+    pub serial: Option<Arc<str>>,
 }
 
 impl Peer {

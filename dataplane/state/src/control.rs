@@ -86,6 +86,10 @@ impl State {
             Command::ChunksReplaced(command) => self.chunks_replaced(at, command),
             Command::LossesChecked(command) => self.losses_checked(command),
             Command::AcceptLoss(command) => self.accept_loss(command),
+            Command::Erase(command) => self.erase(at, command),
+            Command::StartErasurePass(command) => self.start_erasure_pass(command),
+            Command::ErasureScanned(command) => self.erasure_scanned(at, command),
+            Command::ErasureCompleted(command) => self.erasure_completed(command),
             Command::SweepAdvanced(command) => {
                 self.swept_after.clone_from(&command.after);
                 Ok(ControlOutcome::ObjectsDeleted)
@@ -179,6 +183,7 @@ impl State {
             last_digest: FIRST_DIGEST,
             safe_offsets: Vec::new(),
             losses: Vec::new(),
+            erasures: None,
         });
         *change = Some(StateChange::StreamCreated {
             stream_id: id,

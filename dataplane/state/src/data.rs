@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_protocol::{LogId, SpiffeId, StreamId, StreamName};
+use pyramid_protocol::{LogId, StreamId, StreamName};
 
 use super::stream::{DeletingStream, Stream, StreamScan, StreamShards};
 use super::subscriptions::Subscriptions;
@@ -330,20 +330,6 @@ impl State {
     /// Returns the subscriptions whose names sort after `after`, in name order.
     pub fn subscriptions(&self, after: &str) -> impl Iterator<Item = &Arc<stored::Subscription>> {
         self.subscriptions.after(after)
-    }
-
-    /// Returns the subscriptions in a stream's namespace. Only these can grant access to it.
-    pub fn subscriptions_beside(
-        &self,
-        stream: &str,
-    ) -> impl Iterator<Item = &Arc<stored::Subscription>> {
-        self.subscriptions.in_namespace_of(stream)
-    }
-
-    /// Returns whether a subscription in the stream's namespace allows the identity to read it.
-    #[must_use]
-    pub fn subscription_allows_read(&self, identity: &SpiffeId, stream: &StreamName) -> bool {
-        self.subscriptions.allows_read(identity, stream)
     }
 }
 

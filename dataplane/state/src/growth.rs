@@ -11,8 +11,8 @@ use pyramid_protocol::pb::stored::v1::{ChangeCursors, InitProducer, PutCursor, P
 
 use super::data::State;
 use super::size::{
-    ID_RANGE_BYTES, PRODUCER_BYTES, REFERENCE_BYTES, STREAM_BYTES, cursor_bytes, permissions_bytes,
-    subscription_bytes,
+    ERASURE_RULE_BYTES, ERASURES_BYTES, ID_RANGE_BYTES, PRODUCER_BYTES, RECEIPT_BYTES,
+    REFERENCE_BYTES, STREAM_BYTES, cursor_bytes, permissions_bytes, subscription_bytes,
 };
 use super::stream::Stream;
 use super::tenant::{Ledger, Tenant};
@@ -58,6 +58,9 @@ impl State {
             Some(Tenant::of_object(&put.subscription.as_ref()?.name))
         } else if let Command::InitProducer(init) = command {
             Some(Tenant::of_producer(&init.identity))
+        } else if let Command::Erase(erase) = command {
+            let stream = self.existing_stream(erase.stream_id).ok()?;
+            Some(Tenant::of_object(stream.name.as_str()))
         } else if let Some((stream, put)) = self.new_cursor(command) {
             Some(stream.cursor_tenant(put.owner.as_deref().unwrap_or_default()))
         } else {
@@ -129,6 +132,12 @@ impl State {
                 .is_ok_and(|stream| adds_producer(stream, init))
         {
             PRODUCER_BYTES
+        } else if let Command::Erase(erase) = command
+            && let Ok(stream) = self.existing_stream(erase.stream_id)
+        {
+            usize::from(stream.erasures.is_none()) * ERASURES_BYTES
+                + RECEIPT_BYTES
+                + (erase.key_digests.len() + erase.ranges.len()) * ERASURE_RULE_BYTES
         } else if let Some((_, put)) = self.new_cursor(command) {
             cursor_bytes(&put.name)
         } else {
@@ -172,7 +181,7 @@ mod tests {
     use crate::fixture::{
         ORDERS, TestLog, commit, create, delete, init_producer, key_stored, object, seal, trim,
     };
-    use crate::size::{GRANT_BYTES, POSITION_BYTES, SKIP_BYTES, STRING_BYTES, SUBSCRIPTION_BYTES};
+    use crate::size::{POSITION_BYTES, SKIP_BYTES, STRING_BYTES, SUBSCRIPTION_BYTES};
 
     fn to_strings(texts: &[&str]) -> Vec<String> {
         texts.iter().map(|text| (*text).to_owned()).collect()
@@ -253,7 +262,7 @@ mod tests {
             (put_readers(&["x"]), 0),
             (
                 put_subscription(&["a"]),
-                SUBSCRIPTION_BYTES + 2 * string + GRANT_BYTES + POSITION_BYTES,
+                SUBSCRIPTION_BYTES + 2 * string + POSITION_BYTES,
             ),
             (put_subscription(&["a", "b"]), string + POSITION_BYTES),
             (put_subscription(&["b"]), 0),

@@ -23,6 +23,7 @@ use sha2::{Digest, Sha256};
 use super::control::{check_snapshot, check_subscription, key_generation, object};
 use super::cursors::Cursors;
 use super::data::{Incarnation, State};
+use super::erasures::Erasures;
 use super::extents::{Extents, contiguous_offsets};
 use super::fields::{field, field_header, read_field, split_field};
 use super::id_ranges::IdRanges;
@@ -476,6 +477,7 @@ impl Stream {
             has_forgotten_producers: self.producers.has_forgotten,
             cursors: self.cursors.to_image(),
             has_lost_cursors: self.cursors.has_lost(),
+            erasures: self.erasures.as_deref().map(Erasures::to_image),
             ..Default::default()
         };
         let pages = self
@@ -520,6 +522,7 @@ impl Stream {
             has_forgotten_producers: false,
             cursors: Vec::new(),
             has_lost_cursors: false,
+            erasures: None,
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
@@ -545,6 +548,7 @@ impl Stream {
         check_safe_offsets(&image.safe_offsets, epoch)?;
         let cursors =
             Cursors::from_image(image.cursors, image.has_lost_cursors).map_err(invalid)?;
+        let erasures = image.erasures.as_ref().map(Erasures::from_image);
         let mut stream = Self {
             id: StreamId::new(image.id).ok_or(invalid("the stream id is out of range"))?,
             name: image
@@ -579,6 +583,7 @@ impl Stream {
             last_digest,
             safe_offsets: image.safe_offsets,
             losses: image.losses,
+            erasures: erasures.transpose().map_err(invalid)?.map(Arc::new),
         };
         check(are_ordered(&stream.losses), || {
             "losses are not sorted".into()

@@ -14,6 +14,7 @@
 //! newer one collects everything else. So State stays small whatever their number is.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use pyramid_protocol::pb::stored::v1::{self as stored, GarbageRange, StreamSettings};
 use pyramid_protocol::{LogId, Offset, StreamId};
@@ -147,12 +148,17 @@ impl State {
             || !(is_in_order
                 && stream.is_boundary(offsets.start)
                 && stream.is_boundary(offsets.end))
-            || (!merged.is_empty() && merged.start < stream.first.get())
+            || (!command.is_erasure && !merged.is_empty() && merged.start < stream.first.get())
         {
             return Err(ControlRefusal::IndexChanged);
         }
         self.resize(stream.id, |stream| {
             stream.index_revision = stream.index_revision.wrapping_add(1);
+            if command.is_repair
+                && let Some(erasures) = &mut stream.erasures
+            {
+                Arc::make_mut(erasures).scan_again(&offsets, running_ms);
+            }
             stream.chunks.replace(offsets.clone(), &command.chunks);
             if let Some(replaced) = stream.pages.replace(offsets, pages) {
                 // A page is named after its last offset.

@@ -23,6 +23,9 @@ mod cursor_changes;
 mod cursors;
 mod data;
 pub mod entry;
+mod erase;
+mod erasure_rules;
+mod erasures;
 mod eviction;
 mod extents;
 pub mod fields;
@@ -64,6 +67,8 @@ pub use self::data::{
     CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, State, first_node_id, generation,
 };
 use self::entry::{Entry, Op, Stamp};
+pub use self::erasure_rules::{ErasureRules, OffsetSet};
+pub use self::erasures::{ErasurePass, Erasures};
 pub use self::eviction::IdleProducers;
 pub use self::extents::{Extent, Extents};
 pub use self::image::ImageError;

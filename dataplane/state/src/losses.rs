@@ -5,6 +5,7 @@
 //! most one for each retained chunk.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use pyramid_protocol::pb::stored::v1::{self as stored, LostRange};
 use pyramid_protocol::{Offset, StreamId};
@@ -26,8 +27,24 @@ impl State {
             .map(|it| it.base_offset..it.next_offset)
             .collect();
         let losses = stream.losses_after(&(command.base_offset..command.next_offset), &lost);
+        let running_ms = self.running_ms;
         self.resize(stream.id, |stream| {
-            stream.losses = losses;
+            let before = std::mem::replace(&mut stream.losses, losses);
+            // A pass skips an accepted loss, so a restored chunk may have erased records.
+            for loss in before.iter().filter(|it| it.accepted) {
+                let offsets = loss.base_offset..loss.next_offset;
+                // A loss leaves out the trimmed part of its chunk.
+                let start = if offsets.start == stream.first.get() {
+                    stream.index_start().get()
+                } else {
+                    offsets.start
+                };
+                if !stream.is_loss_accepted(&offsets)
+                    && let Some(erasures) = &mut stream.erasures
+                {
+                    Arc::make_mut(erasures).scan_again(&(start..offsets.end), running_ms);
+                }
+            }
             ControlOutcome::LossesRecorded {
                 lost_records: stream.lost_records(),
             }

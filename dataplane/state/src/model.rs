@@ -672,6 +672,10 @@ impl StateModel {
             }
             Command::SetWalBudgets(_) => unreachable!("the tests of commands cover this"),
             Command::RememberPositions(_) => unreachable!("the tests of positions cover this"),
+            Command::Erase(_)
+            | Command::StartErasurePass(_)
+            | Command::ErasureScanned(_)
+            | Command::ErasureCompleted(_) => unreachable!("the tests of erasure cover these"),
             Command::LossesChecked(_) | Command::AcceptLoss(_) => {
                 unreachable!("the tests of losses cover these")
             }

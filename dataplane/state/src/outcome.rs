@@ -328,6 +328,13 @@ pub enum ControlOutcome {
         /// The number of lost records whose loss is not accepted.
         lost_records: u64,
     },
+    /// The erasure is in effect.
+    Erased {
+        /// The id of its receipt, which is the log index of this entry.
+        id: u64,
+    },
+    /// An erasure pass has started, advanced or ended.
+    ErasureAdvanced,
     /// The incarnation was set.
     IncarnationSet,
     /// The clocks were advanced.
@@ -411,7 +418,8 @@ pub enum ControlRefusal {
     },
     /// `ChunkCommitted`: the chunk does not continue the stream digest. Rebuild it.
     DigestMismatch,
-    /// `ChunksReplaced`, `PageTrimmed`: a trim, a snapshot or another change came first. Start again.
+    /// `ChunksReplaced`, `PageTrimmed` and the steps of an erasure pass: a trim, a snapshot or
+    /// another change came first. Start again.
     IndexChanged,
     /// `StreamObjectsDeleted`: the stream still exists, so its objects must be kept.
     StreamExists,
@@ -428,6 +436,8 @@ pub enum ControlRefusal {
     NoCursor,
     /// `ChangeCursors`: the stream is at its cursor limit.
     TooManyCursors,
+    /// `Erase`: the stream is at its limit of pending erasures.
+    TooManyErasures,
     /// `SetFeatureLevel`: the level is already higher.
     FeatureLevelDowngrade {
         /// The current level.

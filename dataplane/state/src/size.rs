@@ -1,7 +1,7 @@
 //! Estimates the memory of the parts of State. The estimates depend only on the contents, so they
 //! are equal on all replicas.
 
-use pyramid_protocol::limits::CURSOR_VALUE_BYTES_MAX;
+use pyramid_protocol::limits::{CURSOR_VALUE_BYTES_MAX, ERASURE_REASON_BYTES_MAX};
 use pyramid_protocol::pb::stored::v1::{StreamPermissions, Subscription};
 
 /// The memory of a stream with its names, keys and garbage ranges, without permissions, chunks and producers.
@@ -22,6 +22,12 @@ pub(super) const CURSOR_BYTES: usize = 384 + CURSOR_VALUE_BYTES_MAX;
 
 /// The memory of a range of lost offsets, with the spare capacity of its list.
 pub(super) const LOSS_BYTES: usize = 48;
+/// The memory of a stream's erasures without their lists.
+pub(super) const ERASURES_BYTES: usize = 1_000;
+/// The memory of the receipt of an erasure, with the longest reason.
+pub(super) const RECEIPT_BYTES: usize = 128 + ERASURE_REASON_BYTES_MAX;
+/// The memory of an erased key or range, with the spare capacity of its lists.
+pub(super) const ERASURE_RULE_BYTES: usize = 64;
 
 /// The memory of a subscription without its lists.
 pub(super) const SUBSCRIPTION_BYTES: usize = 1_000;
@@ -29,9 +35,6 @@ pub(super) const SUBSCRIPTION_BYTES: usize = 1_000;
 /// The memory that is reserved for the remembered position of each stream or shard of a
 /// subscription.
 pub(super) const POSITION_BYTES: usize = 128;
-
-/// The memory of one service account of a subscription in the index by identity.
-pub(super) const GRANT_BYTES: usize = 600;
 
 /// The memory of a skip, in addition to the text of its stream name, reason and key.
 pub(super) const SKIP_BYTES: usize = 192;
@@ -62,7 +65,6 @@ pub(super) fn subscription_bytes(subscription: &Subscription) -> usize {
         + list_bytes(streams)
         + subscription.cursors().count() * POSITION_BYTES
         + list_bytes(service_accounts)
-        + service_accounts.len() * GRANT_BYTES
         + skips.sum::<usize>()
         + retry_token.len()
         + parking.as_ref().map_or(0, |parking| parking.stream.len())

@@ -13,6 +13,7 @@ use pyramid_protocol::pb::stored::v1::{
 use pyramid_protocol::{Offset, StreamId, StreamName};
 
 use super::cursors::Cursors;
+use super::erasures::Erasures;
 use super::extents::Extents;
 use super::id_ranges::IdRanges;
 use super::producers::Producers;
@@ -92,6 +93,8 @@ pub struct Stream {
     pub safe_offsets: Vec<SafeOffset>,
     /// The retained offsets that are known to be lost, in offset order.
     pub losses: Vec<LostRange>,
+    /// What is erased, or `None` if nothing ever was.
+    pub erasures: Option<Arc<Erasures>>,
 }
 
 impl Stream {
@@ -104,6 +107,7 @@ impl Stream {
                 .saturating_sub(WRAPPED_KEY_LEN)
             + permissions_bytes(&self.permissions)
             + self.losses.len() * LOSS_BYTES
+            + self.erasures.as_deref().map_or(0, Erasures::memory_bytes)
             + self.producers.memory_bytes()
             + self.cursors.owners().total();
         let chunks = self.chunks.len();
@@ -151,6 +155,14 @@ impl Stream {
     pub fn safe_since(&self, epoch: u64) -> Option<Offset> {
         let since = self.safe_offsets.iter().filter(|safe| safe.epoch > epoch);
         since.map(|safe| safe.offset).min().map(Offset::new)
+    }
+
+    /// Returns whether an erasure pass runs or is needed.
+    #[must_use]
+    pub fn is_erasing(&self) -> bool {
+        self.erasures
+            .as_ref()
+            .is_some_and(|it| it.since_ms().is_some())
     }
 
     /// Returns the open seal with this intent.
@@ -217,6 +229,8 @@ pub(super) struct StreamShards {
     /// The owners of `size.memory_bytes`.
     tenants: Arc<Ledger>,
     deleted: Arc<IdRanges>,
+    /// The streams that have or need an erasure pass.
+    erasing: Arc<BTreeSet<StreamId>>,
 }
 
 /// What some streams keep in memory.
@@ -266,6 +280,7 @@ impl StreamShards {
             size: StreamsSize::default(),
             tenants: Arc::default(),
             deleted: Arc::new(deleted),
+            erasing: Arc::default(),
         }
     }
 
@@ -274,8 +289,8 @@ impl StreamShards {
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
-    /// Changes to its key, permissions, seals, chunks, losses, number of producers or owners of
-    /// cursors must use [`StreamShards::resize`].
+    /// Changes to its key, permissions, seals, chunks, losses, erasures, number of producers or
+    /// owners of cursors must use [`StreamShards::resize`].
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
     }
@@ -292,10 +307,12 @@ impl StreamShards {
         let result = change(stream);
         let after = stream.size();
         let is_pending = !stream.open_seals.is_empty();
+        let is_erasing = stream.is_erasing();
         let tenants_after = stream.tenant_bytes();
         self.size.update(before, after);
         self.update_tenants(&tenants_before, &tenants_after);
         self.set_pending(id, is_pending);
+        self.set_erasing(id, is_erasing);
         Some(result)
     }
 
@@ -313,6 +330,22 @@ impl StreamShards {
 
     pub(super) fn tenants(&self) -> &Ledger {
         &self.tenants
+    }
+
+    fn set_erasing(&mut self, id: StreamId, is_erasing: bool) {
+        if is_erasing == self.erasing.contains(&id) {
+            return;
+        }
+        let erasing = Arc::make_mut(&mut self.erasing);
+        if is_erasing {
+            erasing.insert(id);
+        } else {
+            erasing.remove(&id);
+        }
+    }
+
+    pub(super) fn erasing(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.erasing.iter().filter_map(|id| self.stream(*id))
     }
 
     fn set_pending(&mut self, id: StreamId, is_pending: bool) {
@@ -347,6 +380,7 @@ impl StreamShards {
         self.update_tenants(&Ledger::default(), &stream.tenant_bytes());
         self.names_mut(&name).insert(name, id);
         self.set_pending(id, !stream.open_seals.is_empty());
+        self.set_erasing(id, stream.is_erasing());
         self.shard_mut(id).streams.insert(id, Arc::new(stream));
     }
 
@@ -364,6 +398,7 @@ impl StreamShards {
         self.update_tenants(&stream.tenant_bytes(), &Ledger::default());
         self.names_mut(&stream.name).remove(&stream.name);
         self.set_pending(id, false);
+        self.set_erasing(id, false);
         Arc::make_mut(&mut self.deleted).insert(id);
         let objects =
             stream.chunk_count() + stream.pages.len() as u64 + u64::from(stream.has_key_object());

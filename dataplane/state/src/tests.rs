@@ -3,6 +3,7 @@
 mod append;
 mod control;
 mod cursors;
+mod erasure;
 mod images;
 mod removal;
 mod shipping;

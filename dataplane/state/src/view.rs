@@ -30,7 +30,6 @@ pub struct View {
     subscribers: Mutex<Subscribers>,
     progress: watch::Sender<Option<LogId>>,
     configuration: watch::Sender<u64>,
-    subscriptions: watch::Sender<()>,
     recent_changes: Mutex<RecentChanges>,
     /// The State after the latest `SnapshotPublished` entry, until it is taken to be hashed.
     to_hash: Mutex<Option<State>>,
@@ -67,7 +66,7 @@ struct RecentChanges {
 enum ConfigChange {
     /// One stream was created, deleted or changed.
     Stream(StreamId, StreamName),
-    /// Any stream may be affected, because subscriptions grant read access.
+    /// A subscription or the whole cluster changed.
     Any,
 }
 
@@ -145,7 +144,6 @@ impl View {
             subscribers: Mutex::default(),
             progress: watch::Sender::new(applied),
             configuration: watch::Sender::new(0),
-            subscriptions: watch::Sender::new(()),
             recent_changes: Mutex::default(),
             to_hash: Mutex::default(),
             changed: Mutex::default(),
@@ -198,12 +196,8 @@ impl View {
         };
         self.progress.send_replace(Some(at));
         if let Some(configured) = configured {
-            let concerns_any_stream = matches!(configured, ConfigChange::Any);
             let count = self.recent_changes.lock().push(configured);
             self.configuration.send_replace(count);
-            if concerns_any_stream {
-                self.subscriptions.send_replace(());
-            }
         }
         let changed = applied.change.as_ref().and_then(changed_stream);
         let changed = applied
@@ -232,7 +226,6 @@ impl View {
         self.progress.send_replace(applied);
         let count = self.recent_changes.lock().push(ConfigChange::Any);
         self.configuration.send_replace(count);
-        self.subscriptions.send_replace(());
         let watched: Vec<StreamId> = self.subscribers.lock().keys().copied().collect();
         self.wake(watched.into_iter());
     }
@@ -332,14 +325,6 @@ impl View {
     #[must_use]
     pub fn configuration(&self) -> watch::Receiver<u64> {
         self.configuration.subscribe()
-    }
-
-    /// Watches the configuration changes that may grant or revoke read access to any stream. A
-    /// change to a single stream wakes only its [`Subscription`]s, so creating a stream does not
-    /// wake all readers.
-    #[must_use]
-    pub fn subscriptions(&self) -> watch::Receiver<()> {
-        self.subscriptions.subscribe()
     }
 
     /// Returns the streams that were created, deleted or changed since [`View::configuration`] had
@@ -596,7 +581,6 @@ mod tests {
         apply(&mut log, &view, create("second", 12));
         let calls = [ORDERS, 12].map(|it| view.subscribe([id(it)].into()));
         let watchers = view.configuration();
-        let readers = view.subscriptions();
         let entry = Entry::Batch {
             stamp: log.next_stamp(),
             ops: vec![op(ORDERS, 1), op(ORDERS, 1)],
@@ -606,7 +590,7 @@ mod tests {
         view.apply(log.next_id(), &entry);
         let woken = calls.map(|it| it.subscriber.wake.notified().now_or_never());
         assert_eq!(woken, [Some(()), None]);
-        assert!(!watchers.has_changed().unwrap() && !readers.has_changed().unwrap());
+        assert!(!watchers.has_changed().unwrap());
     }
 
     #[test]
@@ -641,7 +625,6 @@ mod tests {
         }
         let view = view_of(&log);
         let mut pusher = view.configuration();
-        let mut reader = view.subscriptions();
         let growth = view.subscribe([id(ORDERS)].into());
         let settings = Some(StreamSettings {
             retention_bytes: 1,
@@ -662,7 +645,6 @@ mod tests {
         ] {
             apply(&mut log, &view, command);
             let wakeups = usize::from(pusher.borrow_and_update().has_changed())
-                + usize::from(reader.borrow_and_update().has_changed())
                 + usize::from(growth.changed().now_or_never().is_some());
             assert_eq!(
                 (
@@ -704,16 +686,9 @@ mod tests {
     fn new_stream_does_not_wake_other_readers() {
         let mut log = TestLog::empty();
         let view = view_of(&log);
-        let subscriptions = view.subscriptions();
         let growth = view.subscribe([id(ORDERS)].into());
         apply(&mut log, &view, bootstrap(7));
-        assert!(
-            subscriptions.has_changed().unwrap(),
-            "the change may affect any stream"
-        );
-        let subscriptions = view.subscriptions();
         apply(&mut log, &view, create("second", 12));
-        assert!(!subscriptions.has_changed().unwrap());
         assert_eq!(growth.changed().now_or_never(), None);
     }
 

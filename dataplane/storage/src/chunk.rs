@@ -29,6 +29,7 @@ mod format;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod reader;
+mod rewrite;
 #[cfg(test)]
 mod tests;
 
@@ -36,15 +37,16 @@ pub use self::{
     decode::Chunk,
     encode::{
         ChunkIdentity, EncryptError, EncryptedChunk, encrypt, encrypt_with_digest, head_len,
-        is_placeholder, lost, merge,
+        is_placeholder, lost,
     },
     format::{
-        ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DamagedError, DigestChain, Digests,
-        FRAMES_MAX, Frame, HEAD_LEN_MAX, HEADER_LEN, PLAIN_BYTES_MAX, READABLE_VERSIONS, VERSION,
-        newer_version, outline,
+        ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DIGEST_UNKNOWN, DamagedError,
+        DigestChain, Digests, FRAMES_MAX, Frame, HEAD_LEN_MAX, HEADER_LEN, PLAIN_BYTES_MAX,
+        READABLE_VERSIONS, VERSION, newer_version, outline,
     },
     reader::{
         ChunkReader, FRAMES_AHEAD_MAX, FrameThreads, LocateError, ReadError, StartPosition,
         location,
     },
+    rewrite::{erase, merge},
 };

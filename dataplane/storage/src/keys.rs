@@ -5,6 +5,7 @@
 //!  ├ name      HKDF-SHA256(KEK, "pyramid name v1"); authenticates names and owner files
 //!  └ stream    generations of 32 random bytes; a rotation adds one; stored wrapped by a KEK
 //!     ├ digest     HKDF-SHA256(first generation, "pyramid digest v1")
+//!     ├ erasure    HKDF-SHA256(first generation, "pyramid erasure v1")
 //!     ├ writer     HKDF-SHA256(generation, "pyramid chunk writer v1")
 //!     ├ index      HKDF-SHA256(generation, "pyramid index v1"); wraps the key of each index page
 //!     └ chunk      32 random bytes for each chunk; stored in its header, wrapped by a generation
@@ -166,6 +167,12 @@ impl StreamKey {
             self.0.first().expect("there is always a generation"),
             "pyramid digest v1",
         )
+    }
+
+    /// Derives the key under which erasures hash the keys of records. No rotation changes it.
+    pub(crate) fn erasure_key(&self) -> Secret {
+        let first = self.0.first().expect("there is always a generation");
+        derive(first, "pyramid erasure v1")
     }
 
     fn by_generation(&self, generation: u32) -> Option<&Secret> {

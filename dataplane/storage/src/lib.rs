@@ -28,6 +28,7 @@ mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod index_page;
+mod key_digester;
 pub mod key_object;
 pub mod keys;
 mod name_keys;
@@ -45,6 +46,7 @@ mod transport;
 pub use chunk::{Chunk, ChunkReader, DamagedError, EncryptedChunk};
 pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use fetcher::{Body, Fetcher, HttpSettings};
+pub use key_digester::KeyDigester;
 pub use keys::{Keks, StreamKey};
 pub use name_keys::NameKeys;
 pub use object_names::ObjectNames;

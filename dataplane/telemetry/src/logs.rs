@@ -3,16 +3,18 @@
 //! Each event is one line, either as text or as a JSON object with `timestamp`, `level`, `target`,
 //! `message` and the event's own fields. JSON lines omit spans, so each event must carry the fields
 //! that it needs. Control characters are escaped, because events quote remote text and logs are
-//! read on terminals.
+//! read on terminals. Lines of the [`audit`] log are JSON in both formats.
 
 use std::{backtrace::Backtrace, io};
 
-use tracing::{Level, Metadata, Subscriber};
+use pyramid_runtime::audit;
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::{
     EnvFilter, Layer,
     filter::{FilterExt, ParseError, filter_fn},
-    fmt::{self, MakeWriter},
+    fmt::{self, FmtContext, FormatEvent, FormatFields, MakeWriter},
     layer::SubscriberExt,
+    registry::LookupSpan,
 };
 
 use crate::terminal;
@@ -38,6 +40,20 @@ pub struct Args {
         value_name = "FORMAT"
     )]
     pub log_format: LogFormat,
+}
+
+impl Args {
+    /// Returns the filter of a server. It includes the audit log unless `--log` names its target or is
+    /// `off`, so that a change of the level does not end the audit by accident.
+    #[must_use]
+    pub fn filter(&self) -> String {
+        let log = self.log.as_str();
+        // An error quotes the filter, which must then be the user's own.
+        if log == "off" || log.contains(audit::TARGET) || EnvFilter::try_new(log).is_err() {
+            return log.to_owned();
+        }
+        format!("{log},{}=info", audit::TARGET)
+    }
 }
 
 /// The format of log lines.
@@ -69,8 +85,7 @@ pub enum Error {
 ///
 /// Fails if the filter is invalid or logging is already set up.
 pub fn start(args: &Args) -> Result<(), Error> {
-    let Args { log, log_format } = args;
-    init(log, *log_format)?;
+    init(&args.filter(), args.log_format)?;
     abort_on_panic();
     Ok(())
 }
@@ -114,22 +129,38 @@ pub fn subscriber(
         filter: filter.to_owned(),
         source,
     })?;
-    let lines = fmt::layer().with_writer(EscapingWriter(writer));
-    let lines = match format {
-        LogFormat::Text => lines.boxed(),
-        LogFormat::Json => lines
-            .json()
-            .flatten_event(true)
-            .with_current_span(false)
-            .with_span_list(false)
-            .boxed(),
-    };
+    let lines = fmt::layer()
+        .with_writer(EscapingWriter(writer))
+        .event_format(format);
     let filter = filter.and(filter_fn(move |event| {
         is_safe_to_log(event) && (names_raft || !is_raft_noise(event))
     }));
     Ok(Box::new(
         tracing_subscriber::registry().with(lines.with_filter(filter)),
     ))
+}
+
+impl<S, N> FormatEvent<S, N> for LogFormat
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        writer: fmt::format::Writer<'_>,
+        event: &Event<'_>,
+    ) -> std::fmt::Result {
+        if *self == Self::Text && event.metadata().target() != audit::TARGET {
+            return fmt::format().format_event(context, writer, event);
+        }
+        fmt::format()
+            .json()
+            .flatten_event(true)
+            .with_current_span(false)
+            .with_span_list(false)
+            .format_event(context, writer, event)
+    }
 }
 
 /// Escapes each event. The formatter passes a whole event to one `write` call.
@@ -307,6 +338,26 @@ mod tests {
             serde_json::from_str::<serde_json::Value>(&json).unwrap()["remote"],
             remote
         );
+    }
+
+    #[test]
+    fn audit_log_is_json_and_ignores_the_level() {
+        let line = r#""action":"Writer/Seal","result":"ok","target":"pyramid_audit"}"#;
+        for (log, is_on) in [
+            ("info", true),
+            ("pyramid_writer=debug,warn", true),
+            ("info,pyramid_audit=off", false),
+            ("off", false),
+        ] {
+            let args = Args {
+                log: log.to_owned(),
+                log_format: LogFormat::Text,
+            };
+            let text = capture(&args.filter(), args.log_format, || {
+                audit::Event::new("Writer/Seal").write(&pyramid_runtime::net::Peer::default());
+            });
+            assert_eq!(text.contains(line), is_on, "{log}: {text}");
+        }
     }
 
     #[test]

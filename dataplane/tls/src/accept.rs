@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 use std::{fmt, io};
 
+use pyramid_runtime::audit::{AuditLog, Event};
 use pyramid_runtime::fair_limit::{FairLimit, Permit};
 use pyramid_runtime::net::{Accept, AcceptedConnection, BoxIo, Peer};
 use pyramid_runtime::open_files;
@@ -56,6 +57,7 @@ pub struct TlsAccept<A> {
     clients: ClientPolicy,
     inner: Arc<A>,
     limit: FairLimit,
+    audit: Option<AuditLog>,
     state: Mutex<AcceptState>,
 }
 
@@ -106,8 +108,16 @@ impl<A> TlsAccept<A> {
             clients,
             inner: Arc::new(inner),
             limit: FairLimit::new(HANDSHAKES_MAX),
+            audit: None,
             state,
         }
+    }
+
+    /// Records the clients that are refused for their certificate in `audit`.
+    #[must_use]
+    pub fn with_audit(mut self, audit: AuditLog) -> Self {
+        self.audit = Some(audit);
+        self
     }
 
     /// Returns the underlying listener.
@@ -140,7 +150,8 @@ impl<A: Accept> Accept for TlsAccept<A> {
                     continue;
                 }
                 let permit = self.limit.grant(accepted.peer().source(), 1);
-                let handshake = handshake(self.tls.clone(), self.clients, accepted);
+                let audit = self.audit.clone();
+                let handshake = handshake(self.tls.clone(), self.clients, audit, accepted);
                 handshakes.spawn(abort_on_revocation(permit, self.tls.clone(), handshake));
             }
             let needs_eviction = handshakes.len() == HANDSHAKES_MAX && !queue.is_empty();
@@ -217,6 +228,7 @@ async fn abort_on_revocation(
 async fn handshake(
     tls: Tls,
     clients: ClientPolicy,
+    audit: Option<AuditLog>,
     connection: AcceptedConnection,
 ) -> Option<AcceptedConnection> {
     let peer = connection.peer().address.clone();
@@ -255,6 +267,13 @@ async fn handshake(
         reason = reason.as_str(),
         "connection refused: {cause}"
     );
+    if let Some(audit) = audit.filter(|_| reason.is_denial()) {
+        let peer = Peer {
+            address: peer,
+            ..Peer::default()
+        };
+        audit.record(&peer, &Event::new("Handshake").denied(reason.as_str()));
+    }
     if let Some(connection) = connection {
         close_gracefully(connection).await;
     }
@@ -298,6 +317,7 @@ fn authenticate<IO>(stream: &TlsStream<IO>, clients: ClientPolicy) -> Result<Pee
     Ok(Peer {
         identity: Some(leaf.identity),
         namespace_uid,
+        serial: Some(leaf.serial.into()),
         ..Peer::default()
     })
 }

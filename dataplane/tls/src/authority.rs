@@ -16,6 +16,8 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use pyramid_protocol::SpiffeId;
+use pyramid_runtime::audit::Event;
+use pyramid_runtime::net::Peer;
 use pyramid_runtime::{Clock, Entropy, SystemEntropy, create_directory, millis, sync_directory};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
@@ -208,7 +210,7 @@ impl fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Generates a new root in memory.
+    /// Generates a new root in memory, and writes that to the audit log.
     ///
     /// # Errors
     ///
@@ -230,6 +232,10 @@ impl Authority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::Generate)?;
         let now_ms = clock.wall_ms();
         let serial = serial();
+        let root = Peer {
+            serial: Some(hex::encode(&serial).into()),
+            ..Peer::default()
+        };
         let mut name = DistinguishedName::new();
         // Roots get distinct names so that a chain leads to exactly one of them.
         let short = hex::encode(serial.get(..4).unwrap_or_default());
@@ -245,6 +251,9 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.use_authority_key_identifier_extension = true;
         let certificate = params.self_signed(&key).map_err(Error::Generate)?;
+        Event::new("GenerateRoot")
+            .detail("trust_domain", trust_domain)
+            .write(&root);
         Ok(Self::new(&certificate.pem(), key).expect("a freshly generated root parses"))
     }
 
@@ -436,7 +445,7 @@ impl Authority {
         })
     }
 
-    /// Generates a key and issues a leaf for it.
+    /// Generates a key, issues a leaf for it, and writes that to the audit log.
     ///
     /// # Errors
     ///
@@ -447,6 +456,14 @@ impl Authority {
             chain_pem,
             not_after_ms,
         } = self.sign(&key, request, clock)?;
+        let holder = Peer {
+            identity: Some(request.identity.clone()),
+            serial: leaf_serial(chain_pem.as_bytes()).map(Into::into),
+            ..Peer::default()
+        };
+        Event::new("IssueCertificate")
+            .detail("not_after_ms", not_after_ms)
+            .write(&holder);
         Ok(IssuedCertificate {
             key_pem: key.serialize_pem(),
             chain_pem,
@@ -455,7 +472,8 @@ impl Authority {
     }
 
     /// Issues a leaf for the key in a CSR, after verifying the CSR's signature. The rest of the CSR
-    /// is ignored, and the leaf's content comes from `request`.
+    /// is ignored, and the leaf's content comes from `request`. The caller writes the audit log,
+    /// because it knows the client.
     ///
     /// # Errors
     ///

@@ -332,6 +332,26 @@ impl RefusalReason {
         }
     }
 
+    /// Returns whether the client was refused for its certificate. Port checks and lost connections
+    /// are not.
+    pub(crate) fn is_denial(self) -> bool {
+        match self {
+            Self::NoCertificate
+            | Self::Untrusted
+            | Self::Expired
+            | Self::NotYetValid
+            | Self::Purpose
+            | Self::Identity
+            | Self::TrustDomain => true,
+            Self::NotTls
+            | Self::Incompatible
+            | Self::Protocol
+            | Self::PeerAborted
+            | Self::Timeout
+            | Self::Overloaded => false,
+        }
+    }
+
     /// Classifies the error of a failed handshake.
     pub(crate) fn of(error: &io::Error) -> Self {
         error

@@ -43,6 +43,7 @@ pub(crate) struct WalShared {
     pub(crate) fatal: watch::Sender<Option<FatalError>>,
     pub(crate) log_bytes: AtomicU64,
     pub(crate) used_bytes: AtomicU64,
+    pub(crate) oldest_stored_index: AtomicU64,
     pub(crate) is_disk_full: AtomicBool,
     pub(crate) lacks_space: AtomicBool,
     /// The free space in the log. Watchers are notified only when it grows or its exhaustion
@@ -66,6 +67,10 @@ pub(crate) struct WalState {
     pub(crate) sequence: u64,
     /// The pending calls of [`Wal::release_space`](crate::Wal::release_space).
     pub(crate) space_requests: Vec<oneshot::Sender<bool>>,
+    /// The target of [`Wal::scrub`](crate::Wal::scrub).
+    pub(crate) scrub_target: Option<u64>,
+    /// The target that was last passed to the core.
+    scrub_delivered: Option<u64>,
     file_result: Option<(u64, FileOperationResult)>,
     pub(crate) is_stopping: bool,
     /// Whether [`CoreInput::Stop`] has been passed to the core.
@@ -110,6 +115,8 @@ impl WalShared {
                 callbacks: Vec::new(),
                 sequence: 0,
                 space_requests: Vec::new(),
+                scrub_target: None,
+                scrub_delivered: None,
                 file_result: None,
                 is_stopping: false,
                 stop_delivered: false,
@@ -124,6 +131,7 @@ impl WalShared {
             fatal: watch::Sender::new(None),
             log_bytes: AtomicU64::new(0),
             used_bytes: AtomicU64::new(0),
+            oldest_stored_index: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
             lacks_space: AtomicBool::new(false),
             space: watch::Sender::default(),
@@ -224,6 +232,9 @@ impl WalDriver {
         loop {
             let output = self.core.step(input, clock());
             self.report_space();
+            self.shared
+                .oldest_stored_index
+                .store(self.core.oldest_stored_index(), Ordering::Release);
             if let Some(flushed) = output.flushed {
                 for (_, on_flushed) in self.mark_durable(flushed) {
                     on_flushed(Ok(()));
@@ -314,6 +325,10 @@ impl WalDriver {
         if !inner.space_requests.is_empty() {
             self.space_requests.append(&mut inner.space_requests);
             return CoreInput::ReleaseSpace;
+        }
+        if inner.scrub_delivered != inner.scrub_target {
+            inner.scrub_delivered = inner.scrub_target;
+            return CoreInput::Scrub(inner.scrub_target);
         }
         let items = mem::take(&mut inner.items);
         if items.is_empty() && inner.is_stopping && !inner.stop_delivered {
@@ -478,7 +493,12 @@ pub(crate) fn run_file_operation(
             segment::create_spare(disk.as_ref(), number, config.segment_bytes, pause)
         }
         FileOperationKind::Recycle(start_lsn) => segment::recycle(disk.as_ref(), start_lsn, number),
-        FileOperationKind::Remove(start_lsn) => segment::remove(disk.as_ref(), start_lsn),
+        FileOperationKind::Remove(start_lsn) => {
+            segment::remove(disk.as_ref(), &segment::segment_path(start_lsn))
+        }
+        FileOperationKind::RemoveSpare => {
+            segment::remove(disk.as_ref(), &segment::spare_path(number))
+        }
         FileOperationKind::Discard => segment::discard(disk.as_ref(), number),
     };
     match done {
@@ -551,6 +571,7 @@ fn run_wal_thread(driver: &Mutex<WalDriver>, shared: &WalShared) {
             inner.items.is_empty()
                 && inner.space_requests.is_empty()
                 && inner.file_result.is_none()
+                && inner.scrub_delivered == inner.scrub_target
                 && (!inner.is_stopping || inner.stop_delivered)
                 && inner.wakes_at == now + wait
                 && !inner.is_closed

@@ -4,8 +4,10 @@
 //! the write volume, because a new file is normally filled with zeros first.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
+use crate::scrub::{LogFile, Scrub};
 use crate::types::{AvailableSpace, Config, FatalError, RESERVE_SEGMENTS};
 
 /// The initial retry delay when the disk is full.
@@ -52,6 +54,8 @@ pub(crate) enum FileOperationKind {
     Remove(u64),
     /// Removes the spare that has the number of this operation.
     Discard,
+    /// Does the same durably, and is retried if the disk is full.
+    RemoveSpare,
 }
 
 /// How a new spare is filled. The mode can change while it is being filled.
@@ -83,7 +87,7 @@ impl FileOperationKind {
     #[must_use]
     pub(crate) fn segment(self) -> Option<u64> {
         match self {
-            Self::Fill | Self::Discard => None,
+            Self::Fill | Self::Discard | Self::RemoveSpare => None,
             Self::Recycle(start_lsn) | Self::Remove(start_lsn) => Some(start_lsn),
         }
     }
@@ -132,6 +136,7 @@ pub(crate) struct SegmentFiles {
     probe_at: Option<Duration>,
     /// Whether the last fill was such a probe, whose failure refuses no appends.
     is_probing: bool,
+    pub(crate) scrub: Scrub,
 }
 
 impl SegmentFiles {
@@ -139,6 +144,13 @@ impl SegmentFiles {
     #[must_use]
     pub(crate) fn new(segments: impl IntoIterator<Item = Segment>, spares: &[u64]) -> Self {
         let segments: VecDeque<_> = segments.into_iter().collect();
+        let mut scrub = Scrub::default();
+        scrub.date(
+            segments
+                .iter()
+                .map(|it| (LogFile::Segment(it.start_lsn), 0)),
+        );
+        scrub.date(spares.iter().map(|number| (LogFile::Spare(*number), 0)));
         Self {
             segments_min: segments.len(),
             segments,
@@ -163,6 +175,7 @@ impl SegmentFiles {
             has_released: false,
             probe_at: None,
             is_probing: false,
+            scrub,
         }
     }
 
@@ -201,14 +214,71 @@ impl SegmentFiles {
 
     /// Takes a spare for the segment at `start_lsn`. Returns its number and whether it may contain
     /// stale blocks.
-    pub(super) fn start_segment(&mut self, start_lsn: u64) -> Option<(u64, bool)> {
-        let spare = self.ready.pop_front()?;
+    pub(super) fn start_segment(
+        &mut self,
+        start_lsn: u64,
+        first_uncommitted: u64,
+    ) -> Option<(u64, bool)> {
+        let at = self.clean_spare().unwrap_or(0);
+        let spare = self.ready.remove(at)?;
+        self.scrub
+            .start_segment(spare.number, start_lsn, first_uncommitted);
         self.is_spare_needed = false;
         self.segments.push_back(Segment {
             start_lsn,
             first_index: None,
         });
         Some((spare.number, spare.is_recycled))
+    }
+
+    /// Returns the position of the first spare that no scrub needs to remove.
+    fn clean_spare(&self) -> Option<usize> {
+        self.ready
+            .iter()
+            .position(|it| !self.scrub.is_stale(LogFile::Spare(it.number)))
+    }
+
+    /// Returns whether stale files should be removed now. On a full disk, the log might not get
+    /// their space back.
+    fn is_scrubbing(&self) -> bool {
+        self.scrub.is_pending()
+            && !self.is_disk_full()
+            && self.probe_at.is_none()
+            && self.retry_work.is_none()
+    }
+
+    /// Gives up the `unused` LSNs of the newest segment, if it is stale and its successor would not
+    /// be. Returns whether it did. A spare is then ready.
+    ///
+    /// Only one such segment awaits its purge, and the closed segments take at most half of the files
+    /// that appends may use. A scrub therefore never puts the log under pressure.
+    pub(super) fn close_early(
+        &mut self,
+        unused: Range<u64>,
+        first_uncommitted: u64,
+        config: &Config,
+    ) -> bool {
+        let start_lsn = unused.end - config.segment_bytes;
+        let is_due = self.is_scrubbing()
+            && self.scrub.is_stale(LogFile::Segment(start_lsn))
+            && Some(first_uncommitted) > self.scrub.target
+            && self.clean_spare().is_some()
+            // Recovery takes a segment without a block for the end of the log.
+            && unused.start > start_lsn
+            && self.scrub.skipped.end <= self.start_lsn()
+            && 2 * to_u64(self.segments.len()) <= config.files_max() - config.spares_reserved();
+        if is_due {
+            self.scrub.skipped = unused;
+        }
+        is_due
+    }
+
+    /// Returns the size of the log within `lsns`, without what [`Self::close_early`] has skipped.
+    pub(super) fn log_bytes(&self, lsns: Range<u64>) -> u64 {
+        let start = lsns.start.max(self.start_lsn());
+        let skipped = &self.scrub.skipped;
+        let skipped_bytes = skipped.end.saturating_sub(skipped.start.max(start));
+        lsns.end.saturating_sub(start + skipped_bytes)
     }
 
     /// Records the first entry of a block in the newest segment, unless the segment has one.
@@ -283,7 +353,8 @@ impl SegmentFiles {
             let spares_max =
                 spares_min.max(config.wal_bytes_max / config.segment_bytes / SPARES_DIVISOR);
             let is_within_budget = to_u64(self.segments.len()) + ready < config.files_max();
-            if ready < spares_max && is_within_budget && !self.skips_recycling {
+            let is_stale = self.is_scrubbing() && self.scrub.is_stale(LogFile::Segment(start_lsn));
+            if ready < spares_max && is_within_budget && !self.skips_recycling && !is_stale {
                 FileOperationKind::Recycle(start_lsn)
             } else {
                 FileOperationKind::Remove(start_lsn)
@@ -291,7 +362,8 @@ impl SegmentFiles {
         } else if is_fill_due && self.may_fill(config) {
             FileOperationKind::Fill
         } else {
-            return None;
+            // This comes last, so a spare is replaced before the next one is removed.
+            return self.remove_stale_spare(config);
         };
         if kind == FileOperationKind::Fill {
             self.retry_at = None;
@@ -356,6 +428,20 @@ impl SegmentFiles {
         self.in_progress
     }
 
+    /// Starts removing a stale spare, unless only the reserved spare is left.
+    fn remove_stale_spare(&mut self, config: &Config) -> Option<FileOperation> {
+        if !self.is_scrubbing() || to_u64(self.ready.len()) <= config.spares_reserved() {
+            return None;
+        }
+        let number = self.scrub.stale_spare()?;
+        self.ready.retain(|spare| spare.number != number);
+        self.in_progress = Some(FileOperation {
+            number,
+            kind: FileOperationKind::RemoveSpare,
+        });
+        self.in_progress
+    }
+
     /// Doubles and returns the retry delay.
     fn next_retry_delay(&mut self) -> Duration {
         let retry_delay = self
@@ -379,7 +465,10 @@ impl SegmentFiles {
             FileOperationResult::Ready | FileOperationResult::DiskFull
                 if work.kind == FileOperationKind::Discard =>
             {
-                // If the spare could not be removed, the next startup finds it.
+                // If the spare could not be removed, the next startup or scrub finds it.
+                if matches!(result, FileOperationResult::Ready) {
+                    self.scrub.remove(LogFile::Spare(number));
+                }
                 self.has_released = true;
                 Ok(())
             }
@@ -393,14 +482,21 @@ impl SegmentFiles {
                         self.skips_recycling = false;
                         self.probe_at = None;
                     }
-                    FileOperationKind::Recycle(_) => {
+                    FileOperationKind::Recycle(start_lsn) => {
+                        self.scrub.recycle(start_lsn, number);
                         self.ready.push_back(SpareSegment {
                             number,
                             is_recycled: true,
                         });
                     }
-                    FileOperationKind::Remove(_) | FileOperationKind::Discard => {}
+                    FileOperationKind::Remove(start_lsn) => {
+                        self.scrub.remove(LogFile::Segment(start_lsn));
+                    }
+                    FileOperationKind::RemoveSpare | FileOperationKind::Discard => {
+                        self.scrub.remove(LogFile::Spare(number));
+                    }
                 }
+                self.scrub.on_dir_synced();
                 self.retry_delay = None;
                 Ok(())
             }

@@ -288,6 +288,15 @@ impl SegmentHead {
         };
         (payload.try_get_u32_le().ok()? == 0).then_some(head)
     }
+
+    /// Returns the lowest index that can be written or truncated after this head.
+    pub(crate) fn first_uncommitted(&self) -> u64 {
+        let committed = self.committed.map(|id| id.index);
+        let purged = self.purged.map(|mark| mark.upto.index);
+        committed
+            .max(purged)
+            .map_or(0, |index| index.saturating_add(1))
+    }
 }
 
 fn put_log_id(out: &mut Vec<u8>, id: Option<LogId>) {

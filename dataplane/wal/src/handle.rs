@@ -193,7 +193,9 @@ impl Wal {
             last: state.last,
             opened_at: log.opened_at,
         };
-        let files = SegmentFiles::new(recovered.segments, &recovered.spares);
+        let mut files = SegmentFiles::new(recovered.segments, &recovered.spares);
+        files.scrub.date(recovered.oldest_indexes);
+        files.scrub.skipped = recovered.skipped;
         let core = WalCore::new(config, *identity, start, files);
         let needed_from = log.needed_from();
         let seed = block::seed(&identity.wal_id);
@@ -355,6 +357,28 @@ impl Wal {
             }
             Ok(())
         })
+    }
+
+    /// Sets the index up to which no byte of an entry may remain in a file, or ends the scrub. The
+    /// target is forgotten at a restart.
+    ///
+    /// The newest segment is closed at the first write after a commit mark has reached the target.
+    /// The caller must keep appending and purging until [`Wal::oldest_stored_index`] exceeds it. A
+    /// scrub pauses while the log [lacks space](Wal::lacks_space).
+    pub fn scrub(&self, target: Option<u64>) {
+        let shared = &self.log.shared;
+        let before = std::mem::replace(&mut shared.inner.lock().scrub_target, target);
+        if before != target {
+            shared.wake();
+        }
+    }
+
+    /// Returns the index below which no file holds a byte of an entry, even after a power cut.
+    /// Truncated entries count as the first index of their truncation. It is 0 if that is unknown,
+    /// as for the spares and recycled segments that a restart finds.
+    #[must_use]
+    pub fn oldest_stored_index(&self) -> u64 {
+        self.log.shared.oldest_stored_index.load(Ordering::Acquire)
     }
 
     /// Records that this volume was verified against the bucket and has not been rolled back. The

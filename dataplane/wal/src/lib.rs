@@ -18,6 +18,7 @@
 //!
 //! - `core` is a state machine without I/O that decides what to write.
 //! - `files` decides when segments are created, recycled and removed.
+//! - `scrub` tracks which files may still hold entries that must be erased.
 //! - `driver` performs the I/O, on a thread or as a task.
 //! - `recovery` scans and validates the log at startup.
 //! - `log` tracks the readable entries, with a cache and a sparse index.
@@ -42,6 +43,7 @@ mod log;
 mod partial;
 mod read;
 mod recovery;
+mod scrub;
 mod segment;
 mod types;
 

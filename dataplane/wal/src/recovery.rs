@@ -24,6 +24,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -33,6 +34,7 @@ use crate::disk::{self, Disk, File};
 use crate::files::Segment;
 use crate::frame::{self, Frame, SegmentHead};
 use crate::log::{LogicalLog, ScanStart, SkippedSegments};
+use crate::scrub::LogFile;
 use crate::segment::{self, WalFileName};
 use crate::types::{CheckpointBase, Config, WalIdentity};
 
@@ -111,6 +113,10 @@ pub(crate) struct RecoveredLog {
     /// The segments in `files`, oldest first.
     pub(crate) segments: Vec<Segment>,
     pub(crate) spares: Vec<u64>,
+    /// The lowest index that a file may hold, where that is known.
+    pub(crate) oldest_indexes: Vec<(LogFile, u64)>,
+    /// The unused LSNs of a segment that a scrub has closed early, if they matter for the budget.
+    pub(crate) skipped: Range<u64>,
     /// The LSN of the next block.
     pub(crate) position: u64,
     pub(crate) last_block: CheckedHeader,
@@ -148,6 +154,15 @@ pub(crate) fn recover(
     });
     scan.repair(position, &last, torn)?;
     let in_use = scan.segments(position);
+    let oldest_indexes = scan
+        .oldest_indexes
+        .range(..position)
+        .map(|(start, index)| (LogFile::Segment(*start), *index))
+        .collect();
+    let skipped = scan
+        .skipped_lsns(&in_use)
+        .filter(|it| it.end <= position)
+        .unwrap_or_default();
     let mut log = scan.log;
     log.opened_at = log.opened_at.or(log.last().map(|last| last.index));
     let segments = scan.files.len() as u64;
@@ -156,6 +171,8 @@ pub(crate) fn recover(
         segments: in_use,
         files: scan.files,
         spares: scan.spares,
+        oldest_indexes,
+        skipped,
         position,
         open_count: last.checked.header.open_count.saturating_add(1),
         last_block: last.checked,
@@ -185,6 +202,8 @@ struct RecoveryScan<'a> {
     heads: BTreeMap<u64, Option<BlockHeader>>,
     /// The first block with entries of each segment that has one, except the log's first segment.
     first_entries: BTreeMap<u64, ScanStart>,
+    /// The lowest index that each segment may hold, unless its file was recycled.
+    oldest_indexes: BTreeMap<u64, u64>,
     before: SkippedSegments,
     spares: Vec<u64>,
     /// The segments that contain a valid header, at its own LSN, after the last valid block.
@@ -216,6 +235,7 @@ impl<'a> RecoveryScan<'a> {
             files: BTreeMap::new(),
             heads: BTreeMap::new(),
             first_entries: BTreeMap::new(),
+            oldest_indexes: BTreeMap::new(),
             before: SkippedSegments::default(),
             spares: Vec::new(),
             written_after_end: BTreeSet::new(),
@@ -316,16 +336,25 @@ impl<'a> RecoveryScan<'a> {
         Ok(!segment::is_used(self.disk, &names).map_err(io_error("read", segment::DIR))?)
     }
 
-    /// Returns whether a segment starts with a valid block that carries a different identity.
-    fn is_foreign(&self, start: u64) -> Result<bool, OpenError> {
+    /// Returns the head in the first frame of a segment, if it is intact.
+    fn segment_head(&self, start: u64) -> Result<Option<SegmentHead>, OpenError> {
         let head_len = block::HEADER_LEN + frame::HEADER_LEN + SegmentHead::LEN;
         let bytes = self.read(start, head_len as u64)?;
         let Some(mut head) = bytes.get(block::HEADER_LEN..).map(Bytes::copy_from_slice) else {
-            return Ok(false);
+            return Ok(None);
         };
         let Ok(Frame::SegmentHead(head)) = Frame::decode(&mut head) else {
+            return Ok(None);
+        };
+        Ok(Some(head))
+    }
+
+    /// Returns whether a segment starts with a valid block that carries a different identity.
+    fn is_foreign(&self, start: u64) -> Result<bool, OpenError> {
+        let Some(head) = self.segment_head(start)? else {
             return Ok(false);
         };
+        let bytes = self.read(start, block::HEADER_LEN as u64)?;
         let own_seed = block::seed(&head.identity.wal_id);
         let is_valid = BlockHeader::decode(&bytes, own_seed, start).is_some();
         Ok(is_valid && head.identity != *self.identity)
@@ -560,6 +589,11 @@ impl<'a> RecoveryScan<'a> {
         for &start in self.files.keys() {
             let head = self.header_at(start)?.map(|checked| checked.header);
             self.heads.insert(start, head.filter(BlockHeader::is_first));
+            if head.is_some_and(|head| !head.is_used())
+                && let Some(head) = self.segment_head(start)?
+            {
+                self.oldest_indexes.insert(start, head.first_uncommitted());
+            }
             // Nothing precedes the first segment, so its first entry decides nothing.
             if start != 0
                 && let Some(first) = self.first_entry(start)?
@@ -582,6 +616,28 @@ impl<'a> RecoveryScan<'a> {
             lsn += checked.header.block_len();
         }
         Ok(None)
+    }
+
+    /// Returns the unused LSNs of the older of two segments, if a scrub has closed it early. They
+    /// alone could fill a small budget. A longer log is not searched, which would slow its start.
+    ///
+    /// The start may not need that segment, so damage in it is not an error here.
+    fn skipped_lsns(&self, segments: &[Segment]) -> Option<Range<u64>> {
+        let [older, newer] = segments else {
+            return None;
+        };
+        let next = self.heads.get(&newer.start_lsn).copied().flatten()?;
+        let mut lsn = older.start_lsn;
+        // A segment that had no space for the next block was not closed early.
+        let has_space = |lsn: u64| lsn + next.block_len() <= next.lsn;
+        while has_space(lsn) {
+            let checked = self.header_at(lsn).ok()??;
+            lsn += checked.header.block_len();
+            if checked.header_crc == next.prev_header_crc {
+                break;
+            }
+        }
+        has_space(lsn).then_some(lsn..next.lsn)
     }
 
     /// Checks that leading segments are missing only if all of their entries were purged.
@@ -699,6 +755,8 @@ impl<'a> RecoveryScan<'a> {
             };
             let path = segment::spare_path(number);
             self.disk.remove(&path).map_err(io_error("remove", &path))?;
+            // The removal is not synced, so the age of the files is unknown until a later one is.
+            self.oldest_indexes.clear();
         }
     }
 

@@ -211,12 +211,11 @@ pub(crate) fn discard(disk: &dyn Disk, number: u64) -> Result<(), FatalError> {
     disk.remove(&path).map_err(io_error("remove", &path))
 }
 
-/// Removes a purged segment durably. The call may be retried.
-pub(crate) fn remove(disk: &dyn Disk, start_lsn: u64) -> Result<(), FatalError> {
-    let path = segment_path(start_lsn);
-    match disk.remove(&path) {
+/// Removes a purged segment or a spare durably. The call may be retried.
+pub(crate) fn remove(disk: &dyn Disk, path: &str) -> Result<(), FatalError> {
+    match disk.remove(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        removed => removed.map_err(io_error("remove", &path))?,
+        removed => removed.map_err(io_error("remove", path))?,
     }
     disk.sync_dir(DIR).map_err(io_error("sync", DIR))
 }

@@ -3,9 +3,12 @@
 pub mod admin;
 mod append;
 mod attach;
+pub(crate) mod audit;
+mod audited;
 mod condition;
 mod connections;
 mod cursors;
+mod erase;
 mod frames;
 mod limits;
 pub mod ports;

@@ -21,6 +21,7 @@
 //! | [`keys`] | stores and rotates the keys of streams |
 //! | [`cleanup`] | deletes garbage, and repairs lost objects |
 //! | [`chunks`] | ships and merges chunks |
+//! | [`eraser`] | removes the bytes of erased records |
 //! | [`leader`] | starts the leader's tasks, and cancels them when its term ends |
 
 pub mod archive;
@@ -29,6 +30,7 @@ pub mod checkpoint;
 mod chunks;
 pub(crate) mod cleanup;
 pub mod context;
+mod eraser;
 pub(crate) mod keys;
 pub(crate) mod leader;
 pub(crate) mod owners;

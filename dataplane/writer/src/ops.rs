@@ -7,6 +7,7 @@ pub(crate) mod observed;
 use std::fmt;
 use std::sync::Arc;
 
+use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::net::{Accept, AcceptedConnection, Connection};
 use pyramid_storage::ObjectStore;
 use pyramid_telemetry::metrics::{
@@ -32,6 +33,8 @@ pub(crate) struct Ops {
     pub(crate) metrics: Arc<Metrics>,
     /// The inputs of the health probes.
     pub(crate) health_sampler: Arc<HealthSampler>,
+    /// The audit log of all ports.
+    pub(crate) audit: AuditLog,
     tasks: JoinSet<()>,
     stop: CancellationToken,
 }
@@ -42,6 +45,7 @@ impl Ops {
         phase: watch::Receiver<MemberPhase>,
         accept: Option<Box<dyn Accept>>,
         tls: Option<Tls>,
+        audit: AuditLog,
         shutdown: &CancellationToken,
     ) -> Self {
         let metrics = Arc::new(Metrics::default());
@@ -69,6 +73,7 @@ impl Ops {
         Self {
             metrics,
             health_sampler,
+            audit,
             tasks,
             stop,
         }

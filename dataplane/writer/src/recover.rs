@@ -18,6 +18,8 @@
 //! [`Recovery::verify`] checks a backup, and [`Recovery::export`] reads one stream. Both only read.
 //! So does [`Salvage`], which reads the records that a recovery has left out (`abandoned`).
 //!
+//! Recoveries and exports keep erased records erased, or warn that they may not (`erasures`).
+//!
 //! A replica that has survived the loss of its majority continues with its own log, and so can a
 //! single replica that was refused; see `survivor`.
 
@@ -29,6 +31,7 @@ mod drain;
 mod earlier;
 mod end;
 mod epoch;
+mod erasures;
 mod export;
 mod fence;
 mod fork;
@@ -440,6 +443,10 @@ async fn survey(
                 let doubt = question_history(scanner, history, replay.state());
                 let doubt = Box::pin(doubt).await?;
                 report.losses.splice(..0, doubt);
+                if !options.from_chunks {
+                    let others = erasures::of_other_epochs(scanner, history, replay.state(), only);
+                    report.warnings.extend(Box::pin(others).await?);
+                }
                 if only.is_none() {
                     let unused = std::mem::take(&mut listing.unused_chunks);
                     report.abandoned =
@@ -497,9 +504,11 @@ async fn repair(
             let id = (stream_id, chunk.base_offset);
             chunks.extend(rebuilt.remove(&id).unwrap_or_else(|| vec![chunk]));
         }
-        let command =
+        let mut command =
             retry(|| store.replacement(stream, (chunks.clone(), is_page), at.index, entropy))
                 .await?;
+        // The replacements may have records that were erased since.
+        command.is_repair = true;
         replay
             .state_mut()
             .chunks_replaced(at, &command)

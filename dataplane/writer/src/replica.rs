@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use pyramid_protocol::compression;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::net::{Accept, Connect, Dialer, SystemNetwork, TcpAccept};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
@@ -51,6 +52,7 @@ use self::lifecycle::{Lifecycle, initial_phase};
 pub use self::prefix::check_prefix_is_unused;
 use self::running::{MemberParts, wait_for_failure};
 use crate::api::admin::Bootstrapper;
+use crate::api::audit::audit_raft_port;
 use crate::api::ports;
 use crate::config::Config;
 use crate::log::data_dir::{self, DataDir, DataDirState};
@@ -110,7 +112,9 @@ pub async fn run_until(
     let phases = environment.phase.subscribe();
     let records_positions = environment.tasks.contains(&Task::PositionRecorder);
     let stop_serving = CancellationToken::new();
-    let mut serving = Box::pin(serve(config, environment, on_ready, stop_serving.clone()));
+    let audit = environment.audit.clone();
+    let serving = Box::pin(serve(config, environment, on_ready, stop_serving.clone()));
+    let mut serving = Box::pin(audit.flush_during(serving));
     let handed_over = async {
         stopping.run_until_cancelled(shutdown.cancelled()).await;
         let member = phases.borrow().member().ok();
@@ -170,13 +174,14 @@ async fn serve(
         ops,
         raft,
         tls,
+        audit,
         tasks,
         ..
     } = environment;
     let directory = DataDir::open(Arc::clone(&disk)).map_err(Error::DataDir)?;
     phase.send_replace(initial_phase(directory.contents()));
     let phases = phase.subscribe();
-    let ops = Ops::start(phases.clone(), ops, tls.clone(), &shutdown);
+    let ops = Ops::start(phases.clone(), ops, tls.clone(), audit.clone(), &shutdown);
     let parts = MemberParts {
         memory: Memory::new(config.memory, config.quotas.clone()),
         wal: wal_config(&config, &*disk),
@@ -190,7 +195,7 @@ async fn serve(
         threads,
         metrics: Arc::clone(&ops.metrics),
         health_sampler: Arc::clone(&ops.health_sampler),
-        raft_port: raft,
+        raft_port: raft.map(|port| audit_raft_port(port, audit)),
         tasks,
     };
 
@@ -323,6 +328,8 @@ pub struct Environment {
     pub raft: Option<RaftPort>,
     /// The TLS identity of the gRPC ports, which is reloaded while the replica runs.
     pub tls: Option<Tls>,
+    /// The audit log of all ports.
+    pub audit: AuditLog,
     /// The replica publishes its phase here, so that the caller can observe the running member.
     pub phase: watch::Sender<MemberPhase>,
     /// The background tasks to run. Only tests leave any out.
@@ -408,14 +415,22 @@ impl Environment {
             ),
             None => None,
         };
-        let writer = bind("--listen", writer, tls.as_ref(), |accept| accept).await?;
-        let admin = bind("--admin-listen", admin, tls.as_ref(), TcpAccept::for_probes).await?;
+        let audit = AuditLog::default();
+        let writer = bind("--listen", writer, tls.as_ref(), &audit, |accept| accept).await?;
+        let admin = bind(
+            "--admin-listen",
+            admin,
+            tls.as_ref(),
+            &audit,
+            TcpAccept::for_probes,
+        )
+        .await?;
         let ops = match ops {
             Some(address) => Some(listen("--ops-listen", address).await?),
             None => None,
         };
         let (raft, raft_address) = match config.raft_listen {
-            Some(address) => Some(raft_port(address, tls.as_ref()).await?).unzip(),
+            Some(address) => Some(raft_port(address, tls.as_ref(), &audit).await?).unzip(),
             None => (None, None),
         };
         let listening = ops.as_ref().map(|ops| ops.1);
@@ -437,6 +452,7 @@ impl Environment {
             ops: ops.map(|ops| Box::new(ops.0.for_probes()) as Box<dyn Accept>),
             raft,
             tls,
+            audit,
             phase: watch::Sender::default(),
             tasks: Task::ALL,
         };
@@ -448,9 +464,10 @@ impl Environment {
 async fn raft_port(
     address: SocketAddr,
     tls: Option<&Tls>,
+    audit: &AuditLog,
 ) -> Result<(RaftPort, SocketAddr), Error> {
     let configure = |accept: TcpAccept| accept.for_probes().for_other_runtime();
-    let (accept, address) = bind("--raft-listen", address, tls, configure).await?;
+    let (accept, address) = bind("--raft-listen", address, tls, audit, configure).await?;
     // Unlike a client, a replica keeps resolving a silent peer without a backoff.
     let dialer = Arc::new(Dialer::new(Arc::new(SystemNetwork)));
     let connect: Arc<dyn Connect> = match tls {
@@ -472,6 +489,7 @@ async fn bind(
     flag: &str,
     address: SocketAddr,
     tls: Option<&Tls>,
+    audit: &AuditLog,
     configure: fn(TcpAccept) -> TcpAccept,
 ) -> Result<(Box<dyn Accept>, SocketAddr), Error> {
     if tls.is_none() && !address.ip().is_loopback() {
@@ -483,7 +501,7 @@ async fn bind(
     let (accept, address) = listen(flag, address).await?;
     let accept = configure(accept);
     let accept: Box<dyn Accept> = match tls {
-        Some(tls) => Box::new(tls.accept(accept)),
+        Some(tls) => Box::new(tls.accept(accept).with_audit(audit.clone())),
         None => Box::new(accept),
     };
     Ok((accept, address))

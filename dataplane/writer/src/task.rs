@@ -12,7 +12,7 @@ pub enum Task {
     Archiver,
     /// Seals and uploads chunks, and deletes the objects of deleted streams.
     Shipper,
-    /// Merges small chunks, and stores index pages.
+    /// Merges small chunks, stores index pages, and removes erased records.
     Compactor,
     /// Records the active KEK, and gives the streams new keys after it has changed.
     KeyRotation,

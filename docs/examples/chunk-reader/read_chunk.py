@@ -42,6 +42,7 @@ KEY_LEN = 32
 TAG_LEN = 32
 CIPHER_BLOCK_LEN = 16
 NOT_COMPRESSED = 1
+HAS_ERASURES = 1
 
 
 class Unreadable(Exception):
@@ -190,7 +191,8 @@ def read_chunk(path, keks, key_objects):
             records.append((offset, time_ms, record))
             offset += 1
     expected = unmask(chunk_key, "after", header.digest_after)
-    check(digest == expected, "the records do not match the digest")
+    # A chunk with erasures keeps the digests of its original records.
+    check(digest == expected or header.flags & HAS_ERASURES, "the records do not match the digest")
     return records
 
 
@@ -224,7 +226,8 @@ def to_json(offset, time_ms, record):
     key = text("key", by_number[3]) if by_number.get(3) else {}
     headers = [dict(fields(header)) for number, header in fields(record) if number == 2]
     headers = [{"name": one[1].decode()} | text("value", one.get(2, b"")) for one in headers]
-    return {"offset": offset, "time_ms": time_ms} | key | value | {"headers": headers}
+    erased = {"erased": True} if by_number.get(4) else {}
+    return {"offset": offset, "time_ms": time_ms} | key | value | {"headers": headers} | erased
 
 
 def text(name, value):

@@ -127,7 +127,7 @@ def reconcile(db, cursor):
             return
     # A recovery of the Writer may have removed the batch during the search.
     if read_cursor() == cursor:
-        raise FatalError(f"cannot tell which rows were sent: records up to batch {cursor} are gone, or came from another database")
+        raise FatalError(f"cannot tell which rows were sent: records up to batch {cursor} are gone or erased, or came from another database")
 
 
 def search_offsets(first, end):
@@ -150,7 +150,10 @@ def encode_batch(name, base, rows):
 
 
 def decode_batches(records):
-    """Yields the complete batches of this outbox. The records of an append are always adjacent."""
+    """Yields the complete batches of this outbox. The records of an append are always adjacent.
+
+    An erased record has no mark. Its batch must not count as complete, or its row would be sent again.
+    """
     for description, group in itertools.groupby(records, lambda record: header(record, BATCH_HEADER)):
         match description.split():
             case [name, base, record_count]:

@@ -18,6 +18,7 @@ mod compatibility;
 mod deletion;
 mod delivery;
 mod display;
+mod erasure;
 mod fake_webhooks;
 mod faults;
 mod first_day;
@@ -177,6 +178,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         mesh::appended_proxy_starts_last,
         #[smoke] http::curl_appends_and_a_handler_receives,
         cli::cli_needs_only_a_kubeconfig,
+        erasure::only_a_manager_erases_a_customer,
         shop::lost_database_is_refilled_from_bucket,
         #[smoke] validation::server_validates_samples,
         validation::server_validates_update_samples,

@@ -363,6 +363,25 @@ class Failovers(WriterTest):
         self.continue_after_batch(-1)
         self.assert_stream("rice", "salt", "milk", "rice")
 
+    def test_erased_row_is_never_sent_again(self):
+        for batch in ["secret tea milk", "tea secret milk", "tea milk secret", "secret secret"]:
+            with self.subTest(batch):
+                for value in batch.split():
+                    key = "customer-4711" if value == "secret" else "customer-17"
+                    self.db.query("INSERT INTO outbox (key, value) VALUES (%s, %s)", [key, value])
+                backup = self.db.dump()
+                self.send()
+                end = self.end()
+                self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+                self.send()
+                self.assertEqual(self.end(), end)
+
+                self.db.run_script(backup)
+                self.assert_stops("cannot tell which rows were sent")
+                self.db.run_script(GUIDE_SQL[1])
+                self.continue_after_batch(-1)
+                self.assertEqual([it["value"] for it in self.outbox.read_records(end)], batch.replace("secret", "").split())
+
     def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
         def is_known_loss():
             with self.api.stream("GET", "/streams/orders/records") as response:

@@ -326,6 +326,20 @@ class Pages(ConsoleTestCase):
             expect(self.page.get_by_label("Key", exact=True)).to_have_value(key)
             self.page.go_back()
 
+    def test_browser_gets_a_link_that_works_once(self):
+        self.start_dev()
+        for name in ["open", "xdg-open"]:
+            (self.directory / name).write_text('#!/bin/sh\nprintf %s "$1" >link.new && mv link.new link\n')
+            (self.directory / name).chmod(0o755)
+        environment = os.environ | {"PATH": f"{self.directory}:{os.environ['PATH']}"}
+        console = self.start("pyramid", "console", "--output=json", stdout=subprocess.PIPE, env=environment)
+        url = json.loads(console.stdout.readline())["url"]
+        self.until("the browser is started", (self.directory / "link").exists)
+        link = (self.directory / "link").read_text()
+        self.assertNotIn(url.split("/")[3], link)
+        self.assertEqual(str(httpx.get(link, follow_redirects=True).raise_for_status().url), url)
+        self.assertEqual(httpx.get(link).status_code, 410)
+
     def test_cursors_and_their_loss_are_shown(self):
         self.start_dev()
         self.pyramid("stream", "create", "orders")
@@ -343,6 +357,15 @@ class Pages(ConsoleTestCase):
         stream["info"]["has_lost_cursors"], stream["cursors"] = True, {"error": "no leader"}
         self.page.route("**/api/stream?stream=*", lambda route: route.fulfill(json=stream))
         for text in ["pyramid stream cursor allow-new orders", "The cursors cannot be shown"]:
+            self.shows(text)
+
+    def test_erased_record_and_the_progress_are_shown(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        self.pyramid("stream", "append", "orders", "secret")
+        self.pyramid("stream", "erase", "orders", "--offset=0", "--reason=test", "--yes")
+        self.open(self.dev["console"] + "#stream?name=orders&record=0")
+        for text in ["1 request pending", "of this record were erased"]:
             self.shows(text)
 
     def test_records_are_copied_downloaded_and_decoded(self):

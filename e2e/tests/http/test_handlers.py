@@ -338,8 +338,8 @@ class Handlers(TestCase):
             (StoresOnlyNext, "A split stores a position for each shard"),
             (KeepsOldShards, "A split stores a position for each shard"),
             (OverwritesTheSplitMarker, "A split marker accepts nothing"),
-            (CountsRecords, "A shard's records can have keys and gaps"),
-            (RefusesKeys, "A shard's records can have keys and gaps"),
+            (CountsRecords, "Records can have keys and gaps"),
+            (RefusesKeys, "Records can have keys and gaps"),
             (SavesAllPositionsAtOnce, "Parallel shards keep their positions"),
             (ChecksOnlyTheHost, "A request from a web page has no effect"),
             (ChecksOnlyTheContentType, "A request from a web page has no effect"),
@@ -347,7 +347,7 @@ class Handlers(TestCase):
             (ChecksAllButTheOrigin, "A request from a web page has no effect"),
         ]:
             self.assertEqual(self.state_of(rule, application()), "failed", application)
-        self.assertEqual(self.state_of("A shard's records can have keys and gaps", IgnoresTheCursor()), "not_checked")
+        self.assertEqual(self.state_of("Records can have keys and gaps", IgnoresTheCursor()), "not_checked")
 
     def test_restart_shows_whether_the_position_is_durable(self):
         pid_file = self.directory / "pid"

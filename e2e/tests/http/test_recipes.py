@@ -262,16 +262,18 @@ class Recipes(TestCase):
         self.pyramid("stream", "seal", "orders", "--wait")
         odd = [{"value_base64": "AP8=", "headers": [{"name": "a", "value_base64": "/w=="}]},
                {"key": "ann", "value": ""}, {"key_base64": "/w==", "value": "a\u2028\n"},
-               {"value": '{"customer":"c0","cents":"1,00"}'}]
+               {"value": '{"customer":"c0","cents":"1,00"}'}, {"value": "", "erased": True}]
         self.pyramid("stream", "append", "orders", "--import", input="\n".join(map(json.dumps, odd)))
         runs = [self.start_python("-c", source, "orders", "lake/orders") for _ in range(2)]
         self.assertEqual([run.wait() for run in runs], [0, 0], self.logged())
-        self.assertIn("exported up to offset 2003\n", self.logged())
+        self.assertIn("exported up to offset 2004\n", self.logged())
         blank = {"value": None, "value_base64": None}
         expected = [(it["offset"], it["time_ms"], it["next"], *map(it.get, ["key", "key_base64", "value", "value_base64"]),
                      [blank | header for header in it["headers"]])
                     for it in map(json.loads, self.api.get("/streams/orders/records").content.splitlines())]
         self.assertEqual((len(expected), exported()), (len(ORDERS) + len(odd), expected))
+        erased = duckdb.execute('SELECT "offset" FROM read_parquet(?) WHERE erased', [f"{self.directory}/lake/orders/*.parquet"])
+        self.assertEqual(erased.fetchall(), [(2004,)])
         query = re.search("(?s)```sql\n(SELECT[^`]*parquet[^`]*)```", (ROOT / "docs/guides/export-records.md").read_text())[1]
         totals = duckdb.execute(query.replace("'lake/", f"'{self.directory}/lake/")).fetchall()
         self.assertEqual(sum(cents for _, cents in totals), sum(json.loads(it)["cents"] for it in ORDERS))

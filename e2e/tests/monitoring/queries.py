@@ -236,7 +236,7 @@ def scale_from_zero(run, programs, dev, prometheus):
 
     issued = pyramid("certificate", "issue", "--ca-dir", "data", "--identity", "keda", "--out", "keda")
     identity = re.search("spiffe://[^ ;,\n]+", issued)
-    pyramid("stream", "create", stream)
+    pyramid("stream", "create", stream, "--read", identity.group())
     pyramid("sub", "apply", name, "--stream", stream, "--attach", identity.group())
     expect(0, set())
     pyramid("stream", "append", stream, "tea")

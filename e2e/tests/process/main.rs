@@ -10,10 +10,13 @@
 mod chunk_reader;
 mod crash_points;
 mod disk;
+mod erasure;
 mod guide;
 mod http;
 mod kill;
 mod languages;
+#[path = "../common/markers.rs"]
+mod markers;
 mod on_call;
 mod overload;
 mod replicas;

@@ -7,6 +7,8 @@
     reason = "all of this is test code"
 )]
 
+#[path = "../common/markers.rs"]
+mod markers;
 mod simulation;
 
 use std::collections::BTreeMap;
@@ -21,7 +23,7 @@ use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
     ConditionEvent, Fault, IncidentCounts, RegionEvent, RunReport, Scenario, ShardEvent, churn,
-    cold_stream, conditions, failover, handovers, idle_hour, regions, shards, simulate,
+    cold_stream, conditions, erasure, failover, handovers, idle_hour, regions, shards, simulate,
     simulate_with, stalls,
 };
 
@@ -470,6 +472,28 @@ fn conditions_hold_across_failovers_and_recoveries() {
     );
 }
 
+/// `ERASURES` sets the number of seeds. Odd ones have three replicas.
+#[test]
+fn erased_records_stay_erased_and_leave_no_byte() {
+    let from = env_number("FROM").unwrap_or(1);
+    let seeds = env_number("ERASURES").unwrap_or(2);
+    if seeds == 1 {
+        print_logs();
+    }
+    for seed in from..from + seeds {
+        let stats = erasure(seed).unwrap();
+        log_line(&format!("erasure, seed {seed}: {stats:?}"));
+        assert!(
+            stats.merges > 0 && stats.pages_max > 0 && stats.key_generation > 1,
+            "too quiet"
+        );
+        assert!(
+            stats.located_reads > 0 && stats.erased_markers >= 20,
+            "too quiet"
+        );
+    }
+}
+
 /// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.
 fn long_run_seeds() -> Range<u64> {
     let from = env_number("FROM").unwrap_or(1);
@@ -549,4 +573,5 @@ fn same_seed_gives_the_same_trace() {
         shards(4).unwrap() == shards(4).unwrap(),
         "the runs with shards differ"
     );
+    assert_eq!(erasure(4).unwrap(), erasure(4).unwrap());
 }

@@ -19,7 +19,7 @@
 //! readers that stop with much unread data, and `handovers` has pods that come, go and fail. A third,
 //! `failover`, recovers from copies of the bucket that lag, and a fourth splits a stream into
 //! `shards` while everything around them fails. In a fifth, clients compete with `conditions` and
-//! cursors. The sixth moves a Writer between two `regions`.
+//! cursors. The sixth moves a Writer between two `regions`, and the seventh checks `erasure`.
 
 mod admin;
 mod application;
@@ -27,6 +27,7 @@ mod churn;
 mod conditions;
 mod contents;
 mod database;
+mod erasure;
 mod failover;
 mod handovers;
 mod idle;
@@ -72,6 +73,7 @@ use tokio::runtime::{Builder, RngSeed};
 pub(crate) use self::churn::ChurnStats;
 pub(crate) use self::conditions::ConditionEvent;
 use self::conditions::ConditionEvents;
+use self::erasure::ErasureStats;
 use self::failover::FailoverStats;
 use self::handovers::HandoverReport;
 pub(crate) use self::plan::{Fault, Scenario};
@@ -240,6 +242,11 @@ pub(crate) fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
 /// Runs the [`mod@conditions`] simulation for this seed.
 pub(crate) fn conditions(seed: u64) -> anyhow::Result<ConditionEvents> {
     run_simulated(seed, Box::pin(conditions::conditions(seed)))
+}
+
+/// Runs the [`mod@erasure`] simulation for this seed.
+pub(crate) fn erasure(seed: u64) -> anyhow::Result<ErasureStats> {
+    run_simulated(seed, Box::pin(erasure::erasure(seed)))
 }
 
 /// Runs the [`mod@failover`] simulation for this seed.

@@ -106,7 +106,7 @@ spec:
                 type: string
               managers:
                 description: >-
-                  The service accounts that may trim records and seal chunks manually. Defaults
+                  The service accounts that may trim or erase records, and seal chunks. Defaults
                   to none.
                 items:
                   description: A reference to a service account.
@@ -137,8 +137,8 @@ spec:
               readers:
                 description: >-
                   The service accounts that may read. Defaults to all service accounts in the
-                  Stream's namespace. An empty list allows only Subscriptions in that namespace.
-                  Subscriptions in other namespaces need an entry in this list.
+                  Stream's namespace. An empty list allows none. Pods that use a Subscription, or
+                  append with a condition on keys, need this permission too.
                 items:
                   description: A reference to a service account.
                   properties:
@@ -284,6 +284,35 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              erasure:
+                description: >-
+                  The progress of the erasures that are under way. It can lag, so only "pyramid
+                  stream erasures" proves that one is complete.
+                properties:
+                  message:
+                    description: What the erasure does or waits for, and what to do about it.
+                    type: string
+                  overdue:
+                    description: Whether the erasure has taken longer than the documented bound.
+                    type: boolean
+                  pendingRequests:
+                    description: >-
+                      The number of requests that are not complete. It can be 0 while repaired chunks
+                      are scanned.
+                    format: int64
+                    type: integer
+                  unscannedRecords:
+                    description: >-
+                      The number of records that the current pass has yet to scan, or else the next
+                      one.
+                    format: int64
+                    type: integer
+                required:
+                - message
+                - overdue
+                - pendingRequests
+                - unscannedRecords
+                type: object
               firstOffset:
                 description: The offset of the oldest retained record.
                 format: int64

@@ -197,7 +197,7 @@ spec:
               serviceAccounts:
                 description: >-
                   The service accounts in this namespace whose Pods may use the Subscription.
-                  Defaults to all.
+                  Defaults to all. A Stream that sets spec.readers must list each of them.
                 items:
                   maxLength: 253
                   minLength: 1

@@ -41,7 +41,7 @@ rules:
     resources: ["storageclasses"]
     verbs: ["get"]
   # The operator writes the webhook's CA bundle. This permission covers the whole configuration and
-  # can thus affect every new Pod. It is not needed if injector.caBundle is set.
+  # can thus lead to cluster-admin. It is not needed if injector.caBundle is set.
   - apiGroups: ["admissionregistration.k8s.io"]
     resources: ["mutatingwebhookconfigurations"]
     verbs: {{ .Values.injector.caBundle | empty | ternary (list "get" "list" "watch" "patch") (list "get") | toJson }}

@@ -153,7 +153,7 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: A Writer's bucket still has records that should have been deleted.
+            summary: A Writer still stores records that should have been deleted or erased.
             runbook_url: {{ $runbooks }}#pyramiddeletionsoverdue
         - alert: PyramidWriterMetadataFilling
           expr: >-

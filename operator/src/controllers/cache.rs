@@ -8,6 +8,7 @@ pub(crate) mod declarations;
 mod index;
 pub(crate) mod queue;
 pub(crate) mod retries;
+pub(crate) mod stream_stats;
 pub(crate) mod watch;
 pub(crate) mod writers;
 

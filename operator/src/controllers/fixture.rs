@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::controllers::cache::Cache;
-use crate::controllers::cache::declarations::{DesiredState, ObjectKey, StreamStats};
+use crate::controllers::cache::declarations::{DesiredState, ObjectKey};
+use crate::controllers::cache::stream_stats::StreamStats;
 use crate::controllers::cache::writers::WriterTarget;
 
 pub(super) fn store<K>(objects: Vec<Value>) -> Store<K>

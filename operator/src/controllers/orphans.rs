@@ -219,7 +219,10 @@ pub(super) fn orphan_candidates(cache: &Cache, writer: &WriterTarget) -> Vec<Obj
             // A Stream that is undecodable or unbound still counts as existing.
             let is_here = bound.is_some_and(|bound| bound.is_none_or(|other| other == writer.name));
             let has_leftovers = || {
-                declared.info.is_some_and(|info| info.has_producers)
+                declared
+                    .info
+                    .as_ref()
+                    .is_some_and(|info| info.has_producers)
                     && declared.object.uid != RECOVERED_UID
                     && cache.namespace_uid(&name.namespace).is_empty()
             };
@@ -470,7 +473,8 @@ mod tests {
     use super::*;
     use crate::context::Context;
     use crate::controllers::cache::ReflectorStores;
-    use crate::controllers::cache::declarations::{DesiredState, StreamStats};
+    use crate::controllers::cache::declarations::DesiredState;
+    use crate::controllers::cache::stream_stats::StreamStats;
     use crate::controllers::fixture::{declare, store, writer_object};
     use crate::settings::Settings;
     use crate::writer_client::WriterPool;

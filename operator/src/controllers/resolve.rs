@@ -34,17 +34,37 @@ pub(crate) struct ResolvedStream {
 pub(crate) struct StreamResolution {
     /// The resolved Streams by namespace and name.
     pub(crate) streams: BTreeMap<(String, String), ResolvedStream>,
-    /// Referenced Streams that do not exist, as `namespace/name`.
+    /// Referenced Streams of the Subscription's namespace that do not exist, as `namespace/name`.
     pub(crate) missing: BTreeSet<String>,
-    /// Referenced Streams that do not permit this Subscription to read them.
+    /// Streams that not all of the Subscription's accounts may read. Those of its own namespace are
+    /// also in `streams`, so that delivery to the permitted accounts continues. In another namespace,
+    /// an absent Stream looks the same.
     pub(crate) forbidden: BTreeSet<String>,
     /// The error if the selector is invalid.
     pub(crate) bad_selector: Option<String>,
-    /// The Stream in `onReject.parkTo`, if there is one and it exists.
+    /// The Stream in `onReject.parkTo`, if it exists and the Subscription's namespace may know that.
     pub(crate) parking_target: Option<ResolvedStream>,
 }
 
 impl StreamResolution {
+    fn add(
+        &mut self,
+        stream: &DeserializeGuard<Stream>,
+        subscription: &Subscription,
+        streams: &impl StreamLookup,
+    ) {
+        let namespace = stream.namespace().unwrap_or_default();
+        let name = stream.name_any();
+        let is_permitted = permits_subscription(stream, subscription);
+        if !is_permitted {
+            self.forbidden.insert(format!("{namespace}/{name}"));
+        }
+        if is_permitted || stream.namespace() == subscription.namespace() {
+            self.streams
+                .insert((namespace, name), resolve_stream(stream, streams));
+        }
+    }
+
     /// Returns the Writers that hold the Streams.
     pub(crate) fn writers(&self) -> BTreeSet<&WriterName> {
         self.streams
@@ -85,42 +105,33 @@ pub(crate) fn resolve(
         .collect();
     for (namespace, name) in named {
         match streams.find(&namespace, &name) {
-            None => {
+            Some(stream) => resolution.add(&stream, subscription, streams),
+            None if namespace == own => {
                 resolution.missing.insert(format!("{namespace}/{name}"));
             }
-            Some(stream) if !permits_subscription(&stream, subscription) => {
+            None => {
                 resolution.forbidden.insert(format!("{namespace}/{name}"));
-            }
-            Some(stream) => {
-                resolution
-                    .streams
-                    .insert((namespace, name), resolve_stream(&stream, streams));
             }
         }
     }
     let target = parking_target(subscription);
     let found = target
         .as_ref()
-        .and_then(|(namespace, name)| streams.find(namespace, name));
+        .and_then(|(namespace, name)| streams.find(namespace, name))
+        .filter(|stream| is_visible_target(stream, &own));
     resolution.parking_target = found.map(|stream| resolve_stream(&stream, streams));
     let Some(selector) = subscription.spec.stream_selector.clone() else {
         return resolution;
     };
     match Selector::try_from(selector) {
         Ok(selector) => {
-            let all = streams.list_in_namespace(&own);
-            let selected = all
-                .iter()
-                .filter(|stream| selector.matches(stream.labels()));
-            let selected = selected.map(|stream| {
-                (
-                    (own.clone(), stream.name_any()),
-                    resolve_stream(stream, streams),
-                )
-            });
-            resolution
-                .streams
-                .extend(selected.filter(|(key, _)| Some(key) != target.as_ref()));
+            for stream in streams.list_in_namespace(&own) {
+                if selector.matches(stream.labels())
+                    && target != Some((own.clone(), stream.name_any()))
+                {
+                    resolution.add(&stream, subscription, streams);
+                }
+            }
         }
         Err(error) => resolution.bad_selector = Some(error.to_string()),
     }
@@ -163,19 +174,26 @@ fn resolve_stream(
     }
 }
 
-/// Returns whether the Stream permits all of the Subscription's service accounts to read it. Any
-/// account that can attach to a Subscription can read its Streams, so a Subscription that is open
-/// to a whole namespace needs a wildcard entry.
+/// Returns whether `namespace` owns a parking Stream, or has one of its appenders.
+fn is_visible_target(stream: &DeserializeGuard<Stream>, namespace: &str) -> bool {
+    let own = stream.namespace().unwrap_or_default();
+    let lists = stream.0.iter().filter_map(|it| it.spec.appenders.as_ref());
+    own == namespace || lists.flatten().any(|it| it.namespace_or(&own) == namespace)
+}
+
+/// Returns whether the Stream permits all of the Subscription's service accounts to read it. A
+/// Subscription that is open to a whole namespace needs a wildcard entry.
 fn permits_subscription(stream: &DeserializeGuard<Stream>, subscription: &Subscription) -> bool {
     let namespace = subscription.namespace().unwrap_or_default();
     let own = stream.namespace().unwrap_or_default();
-    if own == namespace {
-        return true;
-    }
-    // The change that made the Stream undecodable may also have revoked the permission.
-    let Ok(stream) = &stream.0 else { return false };
-    let entries = stream.spec.readers.iter().flatten();
-    let accounts: BTreeSet<&str> = entries
+    // An undecodable Stream counts as one without a list, because the change that made it so may
+    // also have revoked the permission of another namespace.
+    let decoded = stream.0.as_ref().ok();
+    let Some(readers) = decoded.and_then(|it| it.spec.readers.as_ref()) else {
+        return own == namespace;
+    };
+    let accounts: BTreeSet<&str> = readers
+        .iter()
         .filter(|entry| entry.namespace_or(&own) == namespace)
         .map(|entry| entry.service_account.as_str())
         .collect();
@@ -369,5 +387,42 @@ pub(crate) mod tests {
         assert_eq!(resolved_names(&resolution), ["shop/a", "shop/b", "shop/c"]);
         assert_eq!(resolution.missing, ["shop/d".to_owned()].into());
         assert_eq!((resolution.writers().len(), resolution.writer()), (2, None));
+    }
+
+    #[test]
+    fn own_stream_without_the_readers_is_reported_and_kept() {
+        let only_x = "{readers: [{serviceAccount: x}]}";
+        for (readers, accounts, is_permitted) in [
+            ("{}", "", true),
+            ("{readers: [{serviceAccount: '*'}]}", "", true),
+            (only_x, ", serviceAccounts: [x]", true),
+            (only_x, ", serviceAccounts: [x, z]", false),
+            (only_x, "", false),
+            ("{readers: []}", "", false),
+        ] {
+            let streams = StreamList(vec![stream("shop", "orders", readers)]);
+            for reference in ["streams: [{name: orders}]", "streamSelector: {}"] {
+                let spec = format!("{{{reference}{accounts}}}");
+                let resolution = resolve(&subscription(&spec), &streams);
+                assert_eq!(resolved_names(&resolution), ["shop/orders"]);
+                assert_eq!(
+                    resolution.forbidden.is_empty(),
+                    is_permitted,
+                    "{readers} {spec}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn hidden_stream_of_another_namespace_looks_absent() {
+        let clicks = "{name: clicks, namespace: web}";
+        let probe = subscription(&format!(
+            "{{streams: [{clicks}], onReject: {{parkTo: {clicks}}}}}"
+        ));
+        let with = |spec| resolve(&probe, &StreamList(vec![stream("web", "clicks", spec)]));
+        assert_eq!(with(BOUND_SPEC), resolve(&probe, &StreamList(Vec::new())));
+        let shared = with("{appenders: [{namespace: shop, serviceAccount: x}]}");
+        assert!(shared.parking_target.is_some());
     }
 }

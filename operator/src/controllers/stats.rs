@@ -25,8 +25,9 @@ use self::delivery::to_i64;
 use self::subscriptions::write_subscriptions;
 pub(super) use self::subscriptions::{WriterReport, WriterReports};
 use crate::controllers::cache::Cache;
-use crate::controllers::cache::declarations::{ObjectKey, StreamStats, scan_pause};
+use crate::controllers::cache::declarations::{ObjectKey, scan_pause};
 use crate::controllers::cache::queue::{Requeue, WorkQueue};
+use crate::controllers::cache::stream_stats::StreamStats;
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
 use crate::controllers::status::{self, CurrentStatus, StatusUpdate, log_time};
 use crate::kubernetes::STATS_MANAGER;
@@ -106,7 +107,7 @@ async fn write_streams(cache: &Cache, mut receiver: watch::Receiver<Arc<WriterRe
                 && let Some(numbers) = changed_stats(cache, stream, &writers_by_name(cache))
             {
                 let status = json!(stream.status);
-                let fields = stream_fields(numbers);
+                let fields = stream_fields(&numbers);
                 throttle.prune();
                 write_stats(cache, &mut throttle, stream, status, fields).await;
             }
@@ -154,6 +155,7 @@ fn changed_stats(
         [status.first_offset, status.next_offset, status.size_bytes]
             == current.map(to_i64).map(Some)
             && status.recovery_point_time == log_time(numbers.recovery_point_ms)
+            && status.erasure.as_ref() == numbers.erasure.as_deref()
     });
     (!is_shown).then_some(numbers)
 }
@@ -229,7 +231,7 @@ async fn write_stats<K: Resource<DynamicType = ()>>(
     }
 }
 
-fn stream_fields(numbers: StreamStats) -> Vec<(&'static str, Value)> {
+fn stream_fields(numbers: &StreamStats) -> Vec<(&'static str, Value)> {
     vec![
         ("firstOffset", json!(to_i64(numbers.first_offset))),
         ("nextOffset", json!(to_i64(numbers.next_offset))),
@@ -238,6 +240,7 @@ fn stream_fields(numbers: StreamStats) -> Vec<(&'static str, Value)> {
             "recoveryPointTime",
             json!(log_time(numbers.recovery_point_ms)),
         ),
+        ("erasure", json!(numbers.erasure)),
     ]
 }
 
@@ -308,6 +311,7 @@ mod tests {
     use super::*;
     use crate::context::Context;
     use crate::controllers::cache::ReflectorStores;
+    use crate::controllers::cache::declarations::DesiredState;
     use crate::controllers::fixture::{declare, object, store, writer_object};
     use crate::settings::Settings;
 
@@ -399,6 +403,43 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn erasure_is_written_only_when_it_changes() {
+        let service = tower::service_fn(|request: Request<Body>| async move {
+            Ok::<_, kube::Error>(Response::new(request.into_body()))
+        });
+        let cache = cache(kube::Client::new(service, "shop"), &["orders".to_owned()]);
+        let writers = writers_by_name(&cache);
+        let writer = writers.values().next().unwrap();
+        let key = ObjectKey::stream("shop", "orders");
+        let declared = cache.declarations.declaration(writer, &key).unwrap();
+        let wanted = DesiredState {
+            object: declared.object,
+            content_sha256: declared.content_sha256,
+        };
+        let stream = object("Stream", "orders", &json!({"writerRef": {"name": "w"}}));
+        let mut stream: Stream = serde_json::from_value(stream).unwrap();
+        for overdue in [None, Some(false), Some(true), None] {
+            let erasure = overdue.map(|overdue| pb::ErasureProgress {
+                overdue,
+                ..pb::ErasureProgress::default()
+            });
+            let info = pb::StreamInfo {
+                erasure,
+                ..pb::StreamInfo::default()
+            };
+            let declared = wanted.to_declaration(1, Some(StreamStats::from(&info)));
+            cache
+                .declarations
+                .put(writer, &key, wanted.clone(), declared);
+            let changed = changed_stats(&cache, &stream, &writers).unwrap();
+            let status: Value = stream_fields(&changed).into_iter().collect();
+            assert_eq!(status["erasure"]["overdue"], json!(overdue));
+            stream.status = serde_json::from_value(status).unwrap();
+            assert_eq!(changed_stats(&cache, &stream, &writers), None);
+        }
+    }
+
     #[test]
     fn archive_is_late_a_minute_after_its_interval() {
         for (interval, limit_ms) in [(None, 62_000), (Some(600), 660_000)] {
@@ -422,15 +463,16 @@ mod tests {
             ("nextOffset", json!(9)),
             ("sizeBytes", json!(120)),
             ("recoveryPointTime", json!("2030-01-01T00:00:00Z")),
+            ("erasure", Value::Null),
         ];
-        assert_eq!(stream_fields(StreamStats::from(&info)), expected);
+        assert_eq!(stream_fields(&StreamStats::from(&info)), expected);
         let most = pb::StreamInfo {
             shipped_bytes: u64::MAX,
             unshipped_bytes: 1,
             ..info
         };
         let most = StreamStats::from(&most);
-        assert_eq!(stream_fields(most)[2], ("sizeBytes", json!(i64::MAX)));
+        assert_eq!(stream_fields(&most)[2], ("sizeBytes", json!(i64::MAX)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -25,11 +25,10 @@ use tokio_util::sync::CancellationToken;
 use self::decide::{StreamAction, StreamDecision, StreamObservation, decide};
 use self::search::{SearchResults, search};
 use crate::controllers::cache::Cache;
-use crate::controllers::cache::declarations::{
-    DesiredState, FAILURE_CACHE_TTL, ObjectKey, StreamStats,
-};
+use crate::controllers::cache::declarations::{DesiredState, FAILURE_CACHE_TTL, ObjectKey};
 use crate::controllers::cache::queue::Requeue;
 use crate::controllers::cache::retries::{retry_key, with_jitter};
+use crate::controllers::cache::stream_stats::StreamStats;
 use crate::controllers::cache::writers::{WriterAvailability, WriterName, WriterTarget};
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
 use crate::controllers::status::{self, CurrentStatus, StatusUpdate};

@@ -9,10 +9,11 @@
 //! Every replica serves requests, so no leader is needed. Tokens and CSRs are never logged.
 
 mod access;
+mod audit;
 mod error;
 mod holder;
+mod limit;
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
@@ -26,17 +27,17 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenRe
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::PostParams;
 use kube::{Api, Client};
-use parking_lot::Mutex;
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::bootstrap::ISSUER_AUDIENCE;
 use pyramid_protocol::pb::v1::issuer_server::{self, IssuerServer};
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Reason, Refusal};
 use pyramid_runtime::Clock;
+use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::fair_limit::{FairLimit, Permit};
 use pyramid_runtime::net::{self, Accept, ConnectionAge, Peer};
 use pyramid_tls::authority::{self, IssuedChain, LeafUsage};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -47,6 +48,7 @@ use tonic::server::NamedService;
 pub use self::access::{AccessCache, AccessWatch};
 use self::error::{Error, RECEIVE_TIMEOUT, REQUEST_BYTES_MAX};
 use self::holder::{CertificateGrant, TokenHolder, grant};
+use self::limit::RateLimiter;
 use crate::kubernetes::error_message;
 use crate::metrics::{IssueOutcome, Metrics};
 use crate::pki::authority::CaSecretData;
@@ -79,6 +81,8 @@ pub struct Issuer {
     pub clock: Arc<dyn Clock>,
     /// Records the outcome of each request.
     pub metrics: Metrics,
+    /// Records who has received a certificate, and who was refused.
+    pub audit: AuditLog,
 }
 
 /// Serves the issuer until `shutdown`, then finishes the requests in flight.
@@ -92,28 +96,26 @@ pub async fn serve(
     shutdown: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
     let metrics = issuer.metrics.clone();
-    let limit = RateLimiter::default();
-    let requests = FairLimit::new(REQUESTS_MAX);
-    let service = IssuerServer::new(IssuerService {
-        issuer,
-        limit,
-        requests,
-    })
-    // tonic allocates the length that a request announces.
-    .max_decoding_message_size(REQUEST_BYTES_MAX);
+    let audit = issuer.audit.clone();
+    let service = IssuerServer::new(IssuerService::new(issuer))
+        // tonic allocates the length that a request announces.
+        .max_decoding_message_size(REQUEST_BYTES_MAX);
     let incoming = net::incoming_limited(accept, ConnectionAge::default(), CONNECTIONS_MAX);
-    net::server()
+    let serving = net::server()
         .max_concurrent_streams(CALLS_PER_CONNECTION_MAX)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
         .add_service(BufferingService::new(service, metrics))
-        .serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned())
-        .await
+        .serve_with_incoming_shutdown(incoming, shutdown.cancelled_owned());
+    audit.flush_during(serving.boxed()).await
 }
 
 struct IssuerService {
     issuer: Issuer,
-    limit: RateLimiter,
+    holders: RateLimiter<String>,
+    /// Limits the requests of each address that use the API server in vain: those with an invalid
+    /// token, over their holder's limit, or cancelled.
+    failures: RateLimiter<IpAddr>,
     requests: FairLimit,
 }
 
@@ -123,8 +125,8 @@ impl issuer_server::Issuer for IssuerService {
         &self,
         request: tonic::Request<IssueRequest>,
     ) -> Result<tonic::Response<IssueResponse>, Status> {
-        let source = Peer::source_of(request.extensions());
-        let result = self.respond(source, request.into_inner());
+        let peer = request.extensions().get::<Peer>().cloned();
+        let result = self.respond_and_audit(peer.unwrap_or_default(), request.into_inner());
         let result = AssertUnwindSafe(result).catch_unwind().await;
         let metrics = &self.issuer.metrics;
         match result {
@@ -167,27 +169,61 @@ fn refuse(metrics: &Metrics, error: &Error) -> Status {
 }
 
 impl IssuerService {
+    fn new(issuer: Issuer) -> Self {
+        Self {
+            issuer,
+            holders: RateLimiter::for_holders(),
+            failures: RateLimiter::for_failures(),
+            requests: FairLimit::new(REQUESTS_MAX),
+        }
+    }
+
+    async fn respond_and_audit(
+        &self,
+        peer: Peer,
+        request: IssueRequest,
+    ) -> Result<(IssueOutcome, IssueResponse), Error> {
+        let mut holder = None;
+        let result = self.respond(peer.source(), request, &mut holder).await;
+        let trust = Arc::clone(&self.issuer.trust.borrow());
+        let response = result.as_ref().map(|(_, response)| response);
+        let (peer, event) = audit::describe(peer, &trust.trust_domain, holder.as_ref(), response);
+        self.issuer.audit.record(&peer, &event);
+        result
+    }
+
+    /// Sets `authenticated` once the API server has accepted the token.
     async fn respond(
         &self,
         source: IpAddr,
         request: IssueRequest,
+        authenticated: &mut Option<TokenHolder>,
     ) -> Result<(IssueOutcome, IssueResponse), Error> {
         let namespace = holder::precheck_token(&request.token, self.issuer.clock.wall_ms())?;
-        let mut permit = self
-            .requests
-            .try_grant(source)
-            .ok_or_else(Error::overloaded)?;
-        tokio::select! {
+        // A request is charged in advance, because its client can cancel it.
+        self.failures
+            .take(source)
+            .map_err(|after| Error::Limited { after })?;
+        let Some(mut permit) = self.requests.try_grant(source) else {
+            self.failures.refund(&source);
+            return Err(Error::overloaded());
+        };
+        let result = tokio::select! {
             biased;
             () = permit.revoked() => Err(Error::overloaded()),
-            issued = self.issue_for(request, &namespace) => issued,
+            issued = self.issue_for(request, &namespace, authenticated) => issued,
+        };
+        if !matches!(result, Err(Error::Token { .. } | Error::Limited { .. })) {
+            self.failures.refund(&source);
         }
+        result
     }
 
     async fn issue_for(
         &self,
         request: IssueRequest,
         namespace: &str,
+        authenticated: &mut Option<TokenHolder>,
     ) -> Result<(IssueOutcome, IssueResponse), Error> {
         let IssueRequest { token, csr_pem } = request;
         // Read the UID before the review. The review then proves that the account existed
@@ -203,8 +239,9 @@ impl IssuerService {
                 outcome: IssueOutcome::BadToken,
             });
         }
-        self.limit
-            .take(&holder.key())
+        *authenticated = Some(holder.clone());
+        self.holders
+            .take(holder.key())
             .map_err(|after| Error::Limited { after })?;
         let grant = self.issuer.authorize(&holder).await?;
         self.issuer.issue(&holder, &namespace_uid, grant, &csr_pem)
@@ -340,7 +377,6 @@ fn issue_certificate(
             Error::Authority(error)
         }
     })?;
-    tracing::debug!(identity = %request.identity, result = ?result, "certificate issued");
     let response = IssueResponse {
         certificate_pem: chain_pem,
         trust_bundle_pem: trust.bundle_pem.clone(),
@@ -438,44 +474,10 @@ async fn buffer_request(
     }
 }
 
-/// The interval at which a token holder's rate limit is refilled by one request.
-const REFILL_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of requests that a holder may send in a burst.
-const BURST: u32 = 5;
-/// The number of holders that are tracked. New holders are refused until others become idle.
-const RATE_LIMIT_KEYS_MAX: usize = 1 << 16;
-
-/// A per-holder rate limiter.
-#[derive(Debug, Default)]
-struct RateLimiter {
-    /// When each holder's full burst is available again. A holder without an entry has its full
-    /// burst.
-    refilled_at: Mutex<HashMap<String, Instant>>,
-}
-
-impl RateLimiter {
-    /// Consumes one request, or returns how long the holder has to wait.
-    fn take(&self, holder: &str) -> Result<(), Duration> {
-        let now = Instant::now();
-        let mut free_at = self.refilled_at.lock();
-        if free_at.len() >= RATE_LIMIT_KEYS_MAX && !free_at.contains_key(holder) {
-            free_at.retain(|_, free_at| *free_at > now);
-            if free_at.len() >= RATE_LIMIT_KEYS_MAX {
-                return Err(REFILL_INTERVAL);
-            }
-        }
-        let free = free_at.get(holder).copied().unwrap_or(now).max(now);
-        let wait = (free - now).saturating_sub(REFILL_INTERVAL * (BURST - 1));
-        if !wait.is_zero() {
-            return Err(wait);
-        }
-        free_at.insert(holder.to_owned(), free + REFILL_INTERVAL);
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
     use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use bytes::Bytes;
@@ -485,9 +487,10 @@ mod tests {
     use pyramid_tls::Authority;
     use serde_json::json;
     use tokio::task::{JoinSet, yield_now};
-    use tokio::time::advance;
+    use tokio::time::{Instant, advance};
 
     use super::holder::BoundPod;
+    use super::limit::{FAILURE_BURST, FAILURE_INTERVAL};
     use super::*;
     use crate::settings::Settings;
 
@@ -805,43 +808,76 @@ mod tests {
         assert_eq!(metrics.issuer_requests.get(IssueOutcome::Limited), 51);
     }
 
+    fn service_with(client: Client) -> Arc<IssuerService> {
+        let issuer = Issuer {
+            client,
+            trust: watch::channel(Arc::new(trust())).1,
+            access: deny_all(),
+            lifetimes: PkiSettings::default(),
+            clock: Arc::new(SystemClock),
+            metrics: Metrics::default(),
+            audit: AuditLog::default(),
+        };
+        Arc::new(IssuerService::new(issuer))
+    }
+
+    async fn send_forged(service: Arc<IssuerService>, source: [u8; 4]) -> IssueOutcome {
+        let claims = json!({"aud": ISSUER_AUDIENCE, "sub": "system:serviceaccount:shop:web"});
+        let request = IssueRequest {
+            token: format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims.to_string())),
+            csr_pem: String::new(),
+        };
+        let result = service.respond(source.into(), request, &mut None).await;
+        result.unwrap_err().result()
+    }
+
+    /// Returns a service whose API server responds to everything with `body`, and its request count.
+    fn service_receiving(body: &'static str) -> (Arc<IssuerService>, Arc<AtomicU32>) {
+        let count = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&count);
+        let api = tower::service_fn(move |_: Request<kube::client::Body>| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            let body = kube::client::Body::from(body.as_bytes().to_vec());
+            std::future::ready(Ok::<_, kube::Error>(Response::new(body)))
+        });
+        (service_with(Client::new(api, "shop")), count)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn forged_tokens_are_limited_by_address() {
+        // This is both a namespace and a review that authenticates no user.
+        let (service, count) = service_receiving(r#"{"metadata": {"uid": "u"}, "spec": {}}"#);
+        let send = |host| send_forged(Arc::clone(&service), [10, 0, 0, host]);
+        for _ in 0..FAILURE_BURST {
+            assert_eq!(send(2).await, IssueOutcome::BadToken);
+        }
+        assert_eq!(send(2).await, IssueOutcome::Limited);
+        assert_eq!(count.load(Ordering::Relaxed), 2 * FAILURE_BURST);
+        assert_eq!(send(1).await, IssueOutcome::BadToken);
+        advance(FAILURE_INTERVAL).await;
+        assert_eq!(send(2).await, IssueOutcome::BadToken);
+        assert_eq!(send(2).await, IssueOutcome::Limited);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_pays_for_cancellations_but_not_for_outages() {
+        let (service, _) = service_receiving("not JSON");
+        let send = || send_forged(Arc::clone(&service), [10, 0, 0, 1]);
+        for _ in 0..FAILURE_BURST {
+            assert_eq!(send().await, IssueOutcome::ApiServer);
+            assert_eq!(send().now_or_never(), None);
+        }
+        assert_eq!(send().await, IssueOutcome::Limited);
+    }
+
     /// Forged tokens with plausible claims each occupy a slot while the API server is asked.
     #[tokio::test(start_paused = true)]
     async fn forged_tokens_do_not_block_other_clients() {
         let silent = tower::service_fn(|_: Request<kube::client::Body>| {
             std::future::pending::<Result<Response<kube::client::Body>, kube::Error>>()
         });
-        let issuer = Issuer {
-            client: Client::new(silent, "shop"),
-            trust: watch::channel(Arc::new(trust())).1,
-            access: deny_all(),
-            lifetimes: PkiSettings::default(),
-            clock: Arc::new(SystemClock),
-            metrics: Metrics::default(),
-        };
-        let limit = RateLimiter::default();
-        let requests = FairLimit::new(REQUESTS_MAX);
-        let service = Arc::new(IssuerService {
-            issuer,
-            limit,
-            requests,
-        });
-        let claims = json!({"aud": ISSUER_AUDIENCE, "sub": "system:serviceaccount:shop:web"});
-        let token = format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims.to_string()));
-        let send = |source: [u8; 4]| {
-            let service = Arc::clone(&service);
-            let request = IssueRequest {
-                token: token.clone(),
-                csr_pem: String::new(),
-            };
-            async move {
-                service
-                    .respond(source.into(), request)
-                    .await
-                    .unwrap_err()
-                    .result()
-            }
-        };
+        let service = service_with(Client::new(silent, "shop"));
+        let send = |source| send_forged(Arc::clone(&service), source);
         let mut flood = JoinSet::new();
         for _ in 0..REQUESTS_MAX + 50 {
             flood.spawn(send([10, 0, 0, 2]));
@@ -857,37 +893,5 @@ mod tests {
                 .count(),
             51
         );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn rate_limit_allows_burst_of_five_then_one_per_second() {
-        let limit = RateLimiter::default();
-        for _ in 0..5 {
-            assert_eq!(limit.take("a"), Ok(()));
-        }
-        assert_eq!(limit.take("a"), Err(REFILL_INTERVAL));
-        assert_eq!(limit.take("b"), Ok(()));
-        advance(REFILL_INTERVAL - Duration::from_millis(1)).await;
-        assert_eq!(limit.take("a"), Err(Duration::from_millis(1)));
-        advance(Duration::from_millis(1)).await;
-        assert_eq!(limit.take("a"), Ok(()));
-        assert_eq!(limit.take("a"), Err(REFILL_INTERVAL));
-        advance(5 * REFILL_INTERVAL).await;
-        for _ in 0..5 {
-            assert_eq!(limit.take("a"), Ok(()));
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn idle_holders_are_evicted_from_rate_limiter() {
-        let limit = RateLimiter::default();
-        for number in 0..RATE_LIMIT_KEYS_MAX {
-            assert_eq!(limit.take(&number.to_string()), Ok(()));
-        }
-        assert_eq!(limit.take("new"), Err(REFILL_INTERVAL));
-        assert_eq!(limit.take("0"), Ok(()));
-        advance(REFILL_INTERVAL).await;
-        assert_eq!(limit.take("new"), Ok(()));
-        assert_eq!(limit.refilled_at.lock().len(), 2);
     }
 }

@@ -643,6 +643,12 @@ fn page_with_longest_names_fits_the_limit() {
         cursor_count: u64::MAX,
         has_lost_cursors: true,
         archived_offset: None,
+        erasure: Some(pb::ErasureProgress {
+            pending_count: u64::MAX,
+            unscanned_records: u64::MAX,
+            message: "m".repeat(256),
+            overdue: true,
+        }),
     };
     let object = pb::ConfiguredObject {
         kind: "subscription".to_owned(),

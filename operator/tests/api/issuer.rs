@@ -12,6 +12,7 @@ use kube::runtime::reflector;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher;
 use kube::{Api, ResourceExt as _};
+use parking_lot::Mutex;
 use pyramid_crds::{Stream, Subscription, sanitize};
 use pyramid_e2e::process::wait_until;
 use pyramid_operator::pki::issuer::{self, AccessCache, Issuer};
@@ -20,9 +21,10 @@ use pyramid_operator::{CaSecretData, IssueOutcome, Metrics};
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::issuer_client::IssuerClient;
 use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Reason, Refusal};
-use pyramid_runtime::net::{self, TcpAccept, TcpConnect};
+use pyramid_runtime::audit::{AuditLog, Event};
+use pyramid_runtime::net::{self, Peer, TcpAccept, TcpConnect};
 use pyramid_runtime::{Clock as _, SystemClock};
-use pyramid_tls::authority::{RecognizedLeaf, namespace_uid_name};
+use pyramid_tls::authority::{RecognizedLeaf, leaf_serial, namespace_uid_name};
 use pyramid_tls::{Authority, CertificateRequest};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -44,6 +46,7 @@ struct TestIssuer {
     connection: FaultyClient,
     trust: watch::Sender<Arc<CaSecretData>>,
     metrics: Metrics,
+    audit_lines: Arc<Mutex<Vec<(Peer, Event)>>>,
     client: IssuerClient<Channel>,
     tasks: JoinSet<()>,
 }
@@ -65,6 +68,8 @@ impl TestIssuer {
         let authority = Authority::generate("test.local", 30 * DAY, &SystemClock).unwrap();
         let (sender, trust) = watch::channel(Arc::new(CaSecretData::from_authority(authority)));
         let metrics = Metrics::default();
+        let audit_lines = Arc::new(Mutex::new(Vec::new()));
+        let sink = Arc::clone(&audit_lines);
         let issuer = Issuer {
             client: connection.client(),
             trust,
@@ -72,6 +77,9 @@ impl TestIssuer {
             lifetimes: PkiSettings::default(),
             clock: Arc::new(SystemClock),
             metrics: metrics.clone(),
+            audit: AuditLog::with_sink(move |peer, event| {
+                sink.lock().push((peer.clone(), event.clone()));
+            }),
         };
         let tcp = TcpAccept::bind((Ipv4Addr::LOCALHOST, 0).into())
             .await
@@ -88,6 +96,7 @@ impl TestIssuer {
             connection,
             trust: sender,
             metrics,
+            audit_lines,
             client: IssuerClient::new(channel),
             tasks,
         }
@@ -219,6 +228,34 @@ async fn pod_token_yields_service_account_certificate() {
         (86_300_000..=86_500_000).contains(&lifetime_ms),
         "{lifetime_ms}"
     );
+}
+
+#[tokio::test]
+async fn certificates_and_forged_tokens_are_audited() {
+    let env = TestEnv::new("issuer-audit").await;
+    env.create_account().await;
+    let pod = env.create_pod("web-0", &[APPEND_ANNOTATION]).await;
+    let service = TestIssuer::open(&env).await;
+    let token = env.token(AUDIENCE, Some(&pod)).await;
+    let (_, response) = service.request_certificate(&token).await.unwrap();
+    let forged = format!("{}.c2ln", token.rsplit_once('.').unwrap().0);
+    assert_eq!(service.outcome(&forged).await.0, IssueOutcome::BadToken);
+
+    let mut lines = service.audit_lines.lock().clone();
+    for (peer, _) in &mut lines {
+        assert!(std::mem::take(&mut peer.address).starts_with("127.0.0.1:"));
+    }
+    let serial = leaf_serial(response.certificate_pem.as_bytes()).unwrap();
+    let holder = Peer {
+        identity: Some(SpiffeId::service_account("test.local", "issuer-audit", "web").unwrap()),
+        serial: Some(serial.into()),
+        ..Peer::default()
+    };
+    let issued = Event::new("IssueCertificate")
+        .detail("pod", "web-0")
+        .detail("not_after_ms", response.not_after_ms);
+    let denied = Event::new("IssueCertificate").denied("bad_token");
+    assert_eq!(lines, [(holder, issued), (Peer::default(), denied)]);
 }
 
 #[tokio::test]
@@ -356,12 +393,17 @@ async fn token_of_a_deleted_account_is_refused() {
         second.uid().unwrap(),
         first.uid().unwrap()
     );
+    // The polling above may have used up the failures of this address.
+    let limited = [IssueOutcome::Limited];
     assert_eq!(
-        service.outcome(&other).await,
+        service.outcome_after(&other, &limited).await,
         token_refusal(IssueOutcome::InvalidatedToken, &message)
     );
     let token = env.token(AUDIENCE, Some(&pod)).await;
-    assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
+    assert_eq!(
+        service.outcome_after(&token, &limited).await,
+        (IssueOutcome::Pod, None)
+    );
 }
 
 #[tokio::test]

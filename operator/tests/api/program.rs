@@ -180,6 +180,13 @@ async fn undecodable_object_is_reported_in_its_status() {
     }
 
     repair(&env).await;
+
+    // The operator has also created a root and its own certificate, which no request has asked for.
+    let log = fs::read_to_string(directory.join("operator.log")).unwrap();
+    for action in ["GenerateRoot", "IssueCertificate"] {
+        let fields = format!(r#""action":"{action}","result":"ok""#);
+        assert!(log.contains(&fields), "{action} is not audited: {log}");
+    }
 }
 
 /// Sets values that the operator understands, and waits for the status to recover.

@@ -12,6 +12,7 @@ use pyramid_operator::pki::issuer::{self, AccessCache};
 use pyramid_operator::settings::PkiSettings;
 use pyramid_operator::{CaSecretData, Metrics};
 use pyramid_protocol::SpiffeId;
+use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::net::{TcpAccept, TcpConnect};
 use pyramid_runtime::{Backoff, SystemClock, SystemEntropy, open_files};
 use pyramid_tls::authority::{LeafUsage, Request};
@@ -68,6 +69,7 @@ async fn start_issuer(env: &TestEnv, directory: &Path, tasks: &mut JoinSet<()>) 
         lifetimes: PkiSettings::default(),
         clock: Arc::new(SystemClock),
         metrics: Metrics::default(),
+        audit: AuditLog::default(),
     };
     let accept = tls.accept_anonymous(tcp, Protocols::Grpc);
     tasks.spawn(async move {

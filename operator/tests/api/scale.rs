@@ -275,7 +275,10 @@ impl Installation {
             .await;
         let create = |number| async move {
             let spec = match number {
-                0 => json!({"readers": [{"namespace": "bank", "serviceAccount": "*"}]}),
+                0 => json!({"readers": [
+                    {"serviceAccount": "*"},
+                    {"namespace": "bank", "serviceAccount": "*"},
+                ]}),
                 _ => json!({"writerRef": {"namespace": SYSTEM_NAMESPACE, "name": "main"}}),
             };
             let name = format!("orders-{number}");

@@ -97,6 +97,9 @@ impl History {
 pub(crate) struct HealthMonitor {
     subscription: Arc<str>,
     history: Arc<Mutex<Option<History>>>,
+    /// Whether this Pod can read none of its streams. It then counts as down, so that its leases
+    /// move to Pods that still have the permission.
+    reads_nothing: Arc<AtomicBool>,
     /// Whether the current outage has been logged.
     is_logged: Arc<AtomicBool>,
     metrics: Metrics,
@@ -109,6 +112,7 @@ impl HealthMonitor {
         Self {
             subscription,
             history: Arc::default(),
+            reads_nothing: Arc::default(),
             is_logged: Arc::default(),
             metrics,
             stop,
@@ -117,6 +121,9 @@ impl HealthMonitor {
 
     /// Returns the health to report. A pusher that is stopping must not attract streams.
     pub(crate) fn health(&self) -> ApplicationHealth {
+        if self.reads_nothing.load(Ordering::Relaxed) {
+            return ApplicationHealth::Down;
+        }
         let history = self.history.lock().filter(|_| !self.stop.is_cancelled());
         history.map_or(ApplicationHealth::Unspecified, |history| {
             history.health(Instant::now())
@@ -166,6 +173,12 @@ impl HealthMonitor {
             let mut turn = 0;
             loop {
                 let next = assigned.borrow_and_update().as_ref().and_then(|it| {
+                    let reads_nothing = it
+                        .assignment
+                        .streams
+                        .iter()
+                        .all(|it| it.stream_id.is_none());
+                    self.reads_nothing.store(reads_nothing, Ordering::Relaxed);
                     probe(&self.subscription, &it.assignment, turn, default_timeout)
                 });
                 let Some((request, timeout)) = next else {

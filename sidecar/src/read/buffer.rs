@@ -168,7 +168,8 @@ impl ReadBuffer {
         })
     }
 
-    /// Returns the position after the records of other shards that follow `stored`, if there are any.
+    /// Returns the position after the erased records and those of other shards that follow `stored`,
+    /// if there are any.
     pub(crate) fn passed(&self, stored: Position) -> Option<Position> {
         let next = self.first().unwrap_or(self.scanned());
         (next.epoch == stored.epoch && next.offset > stored.offset).then_some(next)

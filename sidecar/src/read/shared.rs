@@ -9,7 +9,8 @@
 //! - If two reads meet, one of them ends.
 //! - A read of history waits for shards that are full or behind it, unless they fail or hang.
 //!
-//! A whole stream is shard 0 of 1. It has no sibling to wait for, and takes batches as they are.
+//! A whole stream is shard 0 of 1. It has no sibling to wait for, and takes batches as they are,
+//! except that erased records belong to no shard.
 //!
 //! `docs/decisions/0038-shards-share-their-reads.md` gives the reasons and the costs.
 
@@ -412,7 +413,7 @@ impl ReadGroup {
                 }
                 inbox.take(hashed, permit, limits);
             }
-            signals.notify(!inbox.batches.is_empty());
+            signals.notify(self.count == ShardCount::ONE || !inbox.batches.is_empty());
         }
         self.end_surplus_reads(id, |position| hashed.contains(start, position));
     }
@@ -464,6 +465,12 @@ impl ReadGroup {
     }
 }
 
+fn has_erased_record(read: &Batches) -> bool {
+    read.batches
+        .iter()
+        .any(|batch| batch.erased_flags().any(|is_erased| is_erased == Ok(true)))
+}
+
 /// Performs one read.
 struct ReadTask {
     group: Arc<Mutex<ReadGroup>>,
@@ -506,7 +513,9 @@ impl ReadTask {
             };
             let batches = self.group.lock().apply(self.id, item);
             match batches {
-                Some(batches) if self.is_shared() => self.divide(batches).await?,
+                Some(batches) if self.is_shared() || has_erased_record(&batches) => {
+                    self.divide(batches).await?;
+                }
                 Some(batches) => self.group.lock().offer_whole(self.id, batches),
                 None => {}
             }
@@ -517,12 +526,19 @@ impl ReadTask {
         self.count != ShardCount::ONE
     }
 
-    /// Offers each batch to the shards. Returns `None` if the read has ended or has yielded.
+    /// Offers the batches one by one, because their runs can take many times their memory. Returns
+    /// `None` if the read has ended or has yielded.
     async fn divide(&self, mut read: Batches) -> Option<()> {
-        // What a hung shard holds must not keep the read from using the reserve.
-        read.permit.detach();
+        if self.is_shared() {
+            // What a hung shard holds must not keep the read from using the reserve.
+            read.permit.detach();
+        }
         for batch in read.batches {
-            self.wait_or_yield().await?;
+            tokio::select! {
+                biased;
+                turn = self.wait_or_yield() => turn?,
+                true = self.end_if_stalled(), if !self.is_shared() => return None,
+            }
             match HashedBatch::new(batch, self.count) {
                 Ok(hashed) => self.group.lock().offer(self.id, &hashed, &mut read.permit),
                 Err(error) => {

@@ -61,7 +61,8 @@ async fn missing_stream_is_pushed_once_it_exists() {
     let message = wait_for_state(&writer, "a", PushState::Retrying).await;
     assert_eq!(
         message,
-        "the stream does not exist, or this pod may not read it"
+        "the stream does not exist, or this pod may not read it; check its name, and add the \
+         pod's identity to its readers"
     );
     writer.create("a");
     writer.append("a", &["1"]);
@@ -422,6 +423,20 @@ async fn standby_and_idle_holder_report_their_health() {
         application.check();
         pusher.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_that_can_read_no_stream_counts_as_down() {
+    let writer = writer_with_stream().await;
+    let application = FakeApplication::start().await;
+    set_leased(&writer, None);
+    let pusher = TestPusher::start(&writer, &application).await;
+    wait_for_health(&writer, ApplicationHealth::Healthy).await;
+    writer.assign("s", &["hidden"]);
+    wait_for_health(&writer, ApplicationHealth::Down).await;
+    writer.assign("s", &["a", "hidden"]);
+    wait_for_health(&writer, ApplicationHealth::Healthy).await;
+    pusher.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

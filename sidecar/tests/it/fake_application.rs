@@ -35,6 +35,8 @@ struct FakeConsumerService(Arc<SharedState<ApplicationState>>);
 
 #[derive(Default)]
 pub(crate) struct ApplicationState {
+    /// Whether the pushes of a whole stream may have gaps too.
+    pub(crate) expects_erasures: bool,
     pub(crate) database: FakeDatabase,
     /// The mistake with which the handler stores positions, if it makes one.
     pub(crate) mistake: Option<HandlerMistake>,
@@ -292,6 +294,7 @@ impl ApplicationState {
         }
         let mut broken = Vec::new();
         let is_shard = request.cursor != request.stream;
+        let may_have_gaps = is_shard || self.expects_erasures;
         let is_split = request.positions.len() > 1;
         let only_next = BTreeMap::from([(request.cursor.clone(), request.next.unwrap())]);
         if is_split && (request.next != request.base || !batches.is_empty()) {
@@ -314,14 +317,14 @@ impl ApplicationState {
         let next = request.next.unwrap().offset;
         let mut at = request.base.map_or(next, |base| base.offset);
         for batch in batches {
-            let has_gap = batch.base_offset > Offset::new(at) && !is_shard;
+            let has_gap = batch.base_offset > Offset::new(at) && !may_have_gaps;
             if has_gap || batch.base_offset < Offset::new(at) || batch.verify().is_err() {
                 broken.push(format!("a batch at {} after {at}", batch.base_offset));
             }
             at = batch.next_offset().get();
         }
-        if is_shard && request.omitted.is_none() {
-            // The rest belongs to other shards.
+        if may_have_gaps && request.omitted.is_none() {
+            // The rest belongs to other shards, or is erased.
             at = at.max(next);
         }
         if (at != next && request.omitted.is_none())

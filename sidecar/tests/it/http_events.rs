@@ -119,6 +119,7 @@ fn append_with_keys(writer: &FakeWriter, records: &[(&str, &str)]) {
         key: key.as_bytes().to_vec().into(),
         value: value.as_bytes().to_vec().into(),
         headers: Vec::new(),
+        erased: false,
     };
     let records = Records::encode(&records.iter().map(record).collect::<Vec<_>>()).unwrap();
     writer.change(|state| state.streams.get_mut("a").unwrap().append(&records));
@@ -143,6 +144,26 @@ async fn id_advances_past_records_of_other_keys() {
     append_with_keys(&writer, &[("bob", "5"), ("ann", "6")]);
     source.listen(10).await;
     assert_eq!(source.received, ["start", "2", "progress", "start", "6"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn erased_record_is_read_but_matches_no_key() {
+    let (writer, application, pusher) = start_all().await;
+    application.change(|state| state.expects_erasures = true);
+    append_with_keys(&writer, &[("ann", "1"), ("ann", "2"), ("", "3")]);
+    writer.erase("a", |offset| offset == 40);
+    for (query, expected) in [
+        ("offset=40", vec!["", "2", "3"]),
+        ("offset=40&key=ann", vec!["2"]),
+        ("offset=40&key=", vec!["3"]),
+    ] {
+        let mut source = EventSource::new(&pusher, query);
+        source.listen(10).await;
+        source
+            .received
+            .retain(|it| it != "start" && it != "progress");
+        assert_eq!(source.received, expected, "{query}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,6 +13,7 @@ mod applied;
 mod archived;
 mod assignment;
 mod delivery;
+mod erased;
 mod fake_application;
 mod halts;
 mod http;

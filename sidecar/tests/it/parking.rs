@@ -39,6 +39,7 @@ fn record(headers: &[(&str, &'static str)]) -> pb::Record {
         key: "ann".into(),
         value: "bad".into(),
         headers: headers.iter().map(header).collect(),
+        erased: false,
     }
 }
 

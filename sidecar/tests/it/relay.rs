@@ -126,6 +126,25 @@ async fn outputs_beyond_one_append_survive_a_lost_response() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn relay_passes_erased_records_even_if_it_accepts_a_part() {
+    let writer = FakeWriter::with_streams(&["a", "out"]).await;
+    writer.assign("s", &["a"]);
+    writer.append("a", &["0", "1", "2", "3", "4"]);
+    writer.erase("a", |offset| offset % 2 == 0);
+    // One append takes only the outputs of one input.
+    let _relay = Relay {
+        copies: 2_100,
+        padding_bytes: 0,
+    }
+    .start(&writer)
+    .await;
+    let expected = ["1", "3"].map(|value| vec![value; 2_100]).concat();
+    assert_eq!(wait_for_outputs(&writer, 4_200).await, expected);
+    let cursor = writer.inspect(|state| state.streams["out"].cursors["s:a"].clone());
+    assert!(cursor.ends_with(":5"), "{cursor}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn missing_output_is_reported_and_retried() {
     let writer = FakeWriter::with_streams(&["a"]).await;
     writer.assign("s", &["a"]);

@@ -104,6 +104,6 @@ impl StreamAccess {
                 return Ok(ratio);
             }
         }
-        bail!("the newest chunk is lost, or has a format that needs a newer version of `pyramid`")
+        bail!("the newest chunk is lost, has trimmed or erased records, or needs a newer `pyramid`")
     }
 }

@@ -76,10 +76,16 @@ function cursors(info, shown) {
     info.cursor_count > shown.length && [h("p.muted", `The stream has ${count(info.cursor_count, "cursor")}. To list all:`), command("stream cursor ls", [info.name])])];
 }
 
+function erasure({ name, erasure: it }) {
+  return h(it.overdue ? "section.card.warn" : "section.card", h("h2", it.overdue ? "An erasure is overdue" : "An erasure is under way"),
+    h("p", `${count(it.pending_count, "request")} pending, ${count(it.unscanned_records, "record")} to scan: ${it.message}`),
+    command("stream erasures", [name]));
+}
+
 function recordRow(name, record, open) {
   const key = keyText(record);
   const element = h("details", h("summary", h("span", record.offset), h("time.muted", time(record.time_ms, true)),
-    key && h("span.key", key), h("span", preview(record, 200))));
+    key && h("span.key", key), record.erased ? h("span", h("span.badge", "erased")) : h("span", preview(record, 200))));
   const body = () => h("div", recordBody(record), h("p.row", link("Link to this record", "stream", { name, record: record.offset }),
     key && link("All records with this key", "stream", { name, key })));
   element.ontoggle = () => element.childElementCount === 1 && element.append(body());
@@ -222,6 +228,7 @@ export function streamPage(query, signal) {
         tile("Compression", ratio(stream.compression), "of the newest chunk"),
         tile("Retention", ...stream.retention.split(", "))),
       info.next_offset > 0 && ranges(info),
+      info.erasure != null && erasure(info),
       consumers(info, subscriptions),
       cursors(info, stream.cursors),
     ];

@@ -240,6 +240,7 @@ function download(record) {
 
 /** Shows the key, the headers and the value of a record, and buttons that copy or save all of it. */
 export function recordBody(record) {
+  if (record.erased) return [h("p.muted", "The value, key and headers of this record were erased.")];
   const key = keyText(record);
   const whole = record.value ?? bytesOf(record);
   const shown = whole.slice(0, VALUE_LEN_MAX);

@@ -127,8 +127,7 @@ fn namespace(stream: &str) -> Option<&str> {
 }
 
 /// Returns the name of a flag's subscription. Positions are stored under it, so it depends on no
-/// other flag and on no port. It is in the stream's namespace by default, because a subscription
-/// grants no access to streams in other namespaces.
+/// other flag and on no port. It is in the stream's namespace by default, as on Kubernetes.
 fn subscription_name(name: Option<&str>, stream: &str) -> String {
     match (name, stream.rsplit_once('/')) {
         (Some(name), Some((namespace, _))) if !name.contains('/') => format!("{namespace}/{name}"),

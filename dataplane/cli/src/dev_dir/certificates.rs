@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use pyramid_protocol::SpiffeId;
+use pyramid_protocol::{Grantee, SpiffeId};
 use pyramid_runtime::{Clock, Entropy, SystemEntropy, millis};
 use pyramid_tls::authority::{self, Authority, LeafUsage, ROOT_EXPIRY_MARGIN, Request};
 use pyramid_tls::{Tls, bundle, write_directory};
@@ -373,6 +373,12 @@ impl FromStr for IdentityArg {
 }
 
 impl IdentityArg {
+    /// Returns the text if it stands for all service accounts of a namespace.
+    pub(crate) fn wildcard(&self) -> Option<&str> {
+        let grantee = self.0.parse::<Grantee>();
+        matches!(grantee, Ok(Grantee::ServiceAccounts { .. })).then_some(self.0.as_str())
+    }
+
     /// Returns the SPIFFE ID. A short name requires `dev`, the trust domain of `pyramid dev`.
     pub(crate) fn resolve(&self, dev: Option<&str>) -> anyhow::Result<SpiffeId> {
         let Self(text) = self;

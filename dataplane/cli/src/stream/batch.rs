@@ -137,6 +137,9 @@ impl LineBatcher {
     }
 
     fn record(&self, line: &InputLine) -> pb::Record {
+        if line.erased {
+            return pb::Record::placeholder();
+        }
         let mut record = self.template.record(line.value.clone());
         if !line.key.is_empty() {
             record.key = line.key.clone();
@@ -211,6 +214,7 @@ impl RecordTemplate {
             key,
             value: Bytes::new(),
             headers: headers.collect(),
+            erased: false,
         };
         Records::encode(std::slice::from_ref(&record)).context("--header")?;
         Ok(Self(record))

@@ -18,6 +18,7 @@ use crate::output::shell_quote;
 pub(super) struct ConditionArgs {
     /// Append only if no record with one of the input's keys lies at or after this position, such
     /// as the `next` of a record in JSON. Every record needs a key, and 16 different ones are allowed.
+    /// It needs the permission to read.
     #[arg(long, value_name = "POSITION", conflicts_with_all = ["producer", "cursor"])]
     unchanged_since: Option<PositionToken>,
 

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::cursor::LOST_ADVICE;
+use super::erase::{progress_json, progress_text};
 use super::offset::OffsetArg;
 use super::permissions::{PermissionArgs, update_stream};
 use crate::admin::{PutOutcome, create_request, grant_to_creator};
@@ -280,7 +281,7 @@ Examples:
 
 Only a recovery within the Writer's recovery window, an hour by default, gets the records back. By
 default, they leave the object store within about three to six hours. A partly trimmed chunk stays
-unless it is a merged one.")]
+unless it is a merged one. To remove its trimmed records too, use `pyramid stream erase`.")]
 pub(super) struct TrimArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -572,9 +573,14 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
             pluralize(info.accepted_lost_records, "record"),
         )
     });
+    let erasure = info
+        .erasure
+        .as_ref()
+        .map(|it| ("erasure", progress_text(it)));
     rows.iter()
         .chain(&lost)
         .chain(&accepted)
+        .chain(&erasure)
         .map(|(name, value)| format!("{name:<14}{value}"))
         .collect()
 }
@@ -598,6 +604,7 @@ pub(crate) fn to_json(info: &pb::StreamInfo) -> Value {
         "unshipped_bytes": info.unshipped_bytes,
         "lost_records": info.lost_records,
         "accepted_lost_records": info.accepted_lost_records,
+        "erasure": info.erasure.as_ref().map(progress_json),
         "settings": {
             "chunk_bytes": settings.chunk_bytes,
             "chunk_age_ms": settings.chunk_age_ms,

@@ -88,6 +88,8 @@ pub(crate) struct InputLine {
     pub(crate) value: Bytes,
     /// The headers, in the format [`LineFormat::Records`].
     pub(crate) headers: Vec<pb::Header>,
+    /// Whether the line is the placeholder of an erased record.
+    pub(crate) erased: bool,
     /// The length of the line in the input, with its newline.
     pub(crate) input_len: usize,
 }
@@ -288,11 +290,13 @@ impl LineRules {
             key,
             value,
             headers,
+            erased,
         } = match self.format {
             LineFormat::Binary | LineFormat::Text | LineFormat::Json => pb::Record {
                 key: self.key_of(number, &line)?,
                 value: line,
                 headers: Vec::new(),
+                erased: false,
             },
             LineFormat::Records => parse_record(&line).map_err(|error| {
                 anyhow!(
@@ -307,6 +311,7 @@ impl LineRules {
             key,
             value,
             headers,
+            erased,
             input_len,
         })
     }
@@ -517,6 +522,7 @@ mod tests {
             key,
             value,
             headers: Vec::new(),
+            erased: false,
             input_len,
         }
     }

@@ -4,8 +4,8 @@
 //! and writes it back with the next generation, and retries if another client changed it first.
 
 use anyhow::{Context, bail};
-use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_protocol::{Grantee, SpiffeId, StreamName};
 use serde_json::json;
 
 use crate::admin::{AdminConnection, PutOutcome, add_identities, update_request};
@@ -43,7 +43,9 @@ Examples:
 
 An identity is the SPIFFE ID in a client certificate: spiffe://TRUST-DOMAIN/PATH. With `pyramid
 dev`, you can use the short name from `pyramid certificate issue` instead. A grant takes effect
-on the next request, without reconnecting.")]
+on the next request, without reconnecting.
+
+An identity that ends in `/ns/NAMESPACE/sa/*` stands for all service accounts of that namespace.")]
 pub(super) struct GrantArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -82,12 +84,13 @@ pub(super) struct PermissionsArgs {
 }
 
 impl PermissionArgs {
-    /// Resolves the arguments to full SPIFFE IDs.
+    /// Resolves the arguments to full SPIFFE IDs or wildcards.
     pub(super) fn resolve(&self, admin: &AdminConnection) -> anyhow::Result<pb::StreamPermissions> {
         let resolve_all = |names: &[IdentityArg]| -> anyhow::Result<Vec<String>> {
-            let ids = names
-                .iter()
-                .map(|name| Ok(admin.resolve_identity(name)?.as_str().to_owned()));
+            let ids = names.iter().map(|name| match name.wildcard() {
+                Some(wildcard) => Ok(wildcard.to_owned()),
+                None => Ok(admin.resolve_identity(name)?.as_str().to_owned()),
+            });
             ids.collect()
         };
         Ok(pb::StreamPermissions {
@@ -161,7 +164,24 @@ async fn change_permissions(
         change(&mut permissions.managers, &listed.managers);
     })
     .await?;
-    print_permissions(name, &permissions, output)
+    print_permissions(name, &permissions, output)?;
+    check_revoked("append", &permissions.appenders, &listed.appenders)?;
+    check_revoked("read", &permissions.readers, &listed.readers)?;
+    check_revoked("manage", &permissions.managers, &listed.managers)
+}
+
+/// Fails if one of the `changed` identities is no longer in `list`, but a wildcard still covers it.
+fn check_revoked(permission: &str, list: &[String], changed: &[String]) -> anyhow::Result<()> {
+    let revoked = changed.iter().filter(|it| !list.contains(it));
+    for identity in revoked.filter_map(|it| it.parse::<SpiffeId>().ok()) {
+        if let Some(wildcard) = list.iter().find(|it| Grantee::covers(it, &identity)) {
+            bail!(
+                "{identity} can still {permission}, because of a wildcard; grant the permission to \
+                 the identities that need it, and then revoke `--{permission} '{wildcard}'`"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Updates a stream's configuration with compare-and-swap, and returns the new values.

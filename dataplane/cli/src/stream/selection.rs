@@ -46,7 +46,7 @@ impl HeaderFilter {
 /// The conditions that a record must all meet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecordFilter {
-    /// The empty key matches the records without one.
+    /// The empty key matches the records without one, but not erased ones.
     pub(crate) key: Option<Bytes>,
     pub(crate) headers: Vec<HeaderFilter>,
 }
@@ -57,7 +57,9 @@ impl RecordFilter {
     }
 
     fn matches(&self, record: &pb::Record) -> bool {
-        self.key.as_ref().is_none_or(|key| *key == record.key)
+        self.key
+            .as_ref()
+            .is_none_or(|key| *key == record.key && !record.erased)
             && self.headers.iter().all(|filter| filter.matches(record))
     }
 }

@@ -23,8 +23,9 @@ Examples:
   pyramid sub apply billing --stream orders --attach billing --park-to orders-parked
   pyramid sub apply billing --stream orders --attach billing --mode Exclusive --shards 8
 
-With that identity, `pyramid-pusher --subscriptions billing` can then push the streams. Repeating
-the command replaces these settings, and keeps the skips, a pause and the applications' positions.
+With that identity, `pyramid-pusher --subscriptions billing` can then push the streams that it may
+read; allow that with `pyramid stream grant --read`. Repeating the command replaces these settings,
+and keeps the skips, a pause and the applications' positions.
 
 The stream for --park-to must exist in the namespace of the pushed streams, allow the pusher to
 append, and have no readers that they lack. Otherwise a rejected record halts its stream.")]

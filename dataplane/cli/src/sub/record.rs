@@ -140,7 +140,8 @@ pub(super) async fn count_key(
                 for batch in &batches.batches {
                     for record in batch.iter() {
                         let (offset, record) = record?;
-                        count += u64::from(offsets.contains(&offset.get()) && record.key == key);
+                        let has_key = record.key == key && !record.erased;
+                        count += u64::from(offsets.contains(&offset.get()) && has_key);
                         if offset.get() >= offsets.end - 1 {
                             return Ok(count);
                         }
@@ -220,10 +221,11 @@ pub(super) fn describe(at: pb::Position, time_ms: u64, record: &pb::Record) -> V
             pluralize(omitted as u64, "more header")
         ));
     }
-    lines.push(format!(
-        "value     {}",
-        text(&record.value, VALUE_CHARS_MAX)
-    ));
+    lines.push(if record.erased {
+        "erased    yes, so pushes leave it out".to_owned()
+    } else {
+        format!("value     {}", text(&record.value, VALUE_CHARS_MAX))
+    });
     lines
         .iter()
         .map(|line| format!("  {}", escape_for_terminal(line)))

@@ -1,14 +1,16 @@
 //! The subscriptions of a Writer outside Kubernetes, through its Admin service.
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState, Reason};
 use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{Grantee, SpiffeId};
 
 use super::model::{
     Change, Divergence, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
     UPDATE_ATTEMPTS_MAX, is_raise,
 };
 use crate::admin::AdminConnection;
+use crate::output::{print_notice, shell_quote};
 
 pub(super) fn name_of(name: &str) -> SubscriptionName {
     SubscriptionName {
@@ -132,7 +134,36 @@ pub(crate) async fn declare(
         Ok((new != *old).then_some(new))
     };
     let replaced = put(admin, &name, next).await?;
+    warn_about_missing_readers(admin, wanted)
+        .await
+        .context("check the readers of the subscription's streams")?;
     Ok(replaced.is_some_and(|object| object.uid.is_empty()))
+}
+
+/// Prints the grants that the subscription's pushers lack. It makes none, because that would undo a
+/// revocation.
+async fn warn_about_missing_readers(
+    admin: &mut AdminConnection,
+    subscription: &pb::PutSubscription,
+) -> anyhow::Result<()> {
+    for stream in &subscription.streams {
+        let Some(config) = admin.stream_config(&stream.parse()?).await? else {
+            continue;
+        };
+        let readers = config.permissions.unwrap_or_default().readers;
+        for account in &subscription.service_accounts {
+            let identity: SpiffeId = account.parse()?;
+            if !readers.iter().any(|it| Grantee::covers(it, &identity)) {
+                print_notice(&format!(
+                    "warning: a pusher of subscription {} may not read stream {stream}; allow it \
+                     with `pyramid stream grant {} --read {identity}`",
+                    subscription.name,
+                    shell_quote(stream)
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Stores the declaration that `next` derives from the current one, if it returns any, and starts

@@ -121,7 +121,7 @@ pub(super) const RULES: &[Rule] = &[
         check: |probe, _| Box::pin(sequences::marker(probe)),
     },
     Rule {
-        name: "A shard's records can have keys and gaps",
+        name: "Records can have keys and gaps",
         fix: "Allow the field `key`, and gaps between offsets. Do not compute the position from \
               the number of records.",
         needs: &[],

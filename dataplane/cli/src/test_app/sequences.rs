@@ -308,7 +308,11 @@ pub(super) async fn marker(probe: &mut Probe) -> CheckResult {
 }
 
 pub(super) async fn gaps(probe: &mut Probe) -> CheckResult {
-    let stream = probe.started_stream(1).await?;
+    let mut stream = probe.started_stream(1).await?;
+    probe
+        .deliver("records between erased ones", &mut stream, &[2, 4], 6)
+        .await?;
+    probe.expect_position(&stream).await?;
     let Split { marker, shards, .. } = split(probe, &stream, 2)
         .await
         .map_err(Failure::unprepared)?;

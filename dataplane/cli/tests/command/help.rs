@@ -166,7 +166,7 @@ impl ExampleSandbox {
                 self.shell("pyramid stream cursor set orders import 1").ok();
             }
             "sub remove" => {
-                self.shell("pyramid sub apply billing --stream orders --attach billing")
+                self.shell("pyramid sub apply billing --stream orders --attach pusher")
                     .ok();
             }
             "sub unskip" => {

@@ -9,6 +9,7 @@
 mod bench;
 mod cursors;
 mod dev;
+mod erase;
 mod errors;
 mod export;
 mod harness;

@@ -309,3 +309,33 @@ fn admin_service_requires_the_operator_identity() {
     }
     dev.run(["stream", "permissions", "orders"]).ok();
 }
+
+#[test]
+fn subscription_grants_no_read_and_names_the_grant() {
+    let dev = DevProcess::start().with_orders(&["tea"]);
+    let before = permissions(&dev, "orders");
+    let apply = ["sub", "apply", "s", "--stream=orders", "--attach=reports"];
+    let warned = dev.run(apply);
+    assert_eq!(warned.code, Some(0), "{warned:?}");
+    assert_eq!(permissions(&dev, "orders"), before);
+    let (_, advice) = warned.stderr.split_once("allow it with `pyramid ").unwrap();
+    let (grant, _) = advice.split_once('`').unwrap();
+    run(&mut dev.command(grant.split(' '))).ok();
+    dev.run(apply).ok();
+}
+
+#[test]
+fn revocation_fails_while_a_wildcard_covers_the_identity() {
+    let dev = DevProcess::start().with_orders(&["tea"]);
+    let change = |verb: &str, account: &str| {
+        let flag = format!("--read=spiffe://td/ns/shop/sa/{account}");
+        dev.run(["stream", verb, "orders", &flag])
+    };
+    change("grant", "*").ok();
+    change("grant", "web").ok();
+    let refused = change("revoke", "web");
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains("can still read"), "{refused:?}");
+    change("revoke", "*").ok();
+    change("revoke", "web").ok();
+}

@@ -450,7 +450,7 @@ fn archived_only_is_declared_shown_and_delivered() {
     for (flag, expected) in [(" --archived-only", true), ("", false)] {
         sub(
             &dev,
-            &format!("apply other --stream orders --attach other{flag}"),
+            &format!("apply other --stream orders --attach pusher{flag}"),
         )
         .ok();
         let shown = sub(&dev, "status other").ok();
@@ -513,7 +513,7 @@ fn dev_removes_only_its_own_earlier_subscriptions() {
 #[test]
 fn concurrent_changes_and_apply_keep_every_skip() {
     let dev = DevProcess::start().with_orders(&["a", "b", "c", "d"]);
-    let apply = "apply billing --stream orders --stream missing --attach billing";
+    let apply = "apply billing --stream orders --stream missing --attach pusher";
     assert_eq!(sub(&dev, apply).ok(), "created subscription billing\n");
     std::thread::scope(|scope| {
         for offset in 0..4 {
@@ -573,14 +573,14 @@ fn concurrent_changes_and_apply_keep_every_skip() {
 #[test]
 fn name_with_the_separator_of_cursors_is_refused() {
     let dev = DevProcess::start().with_orders(&["a"]);
-    let error = sub(&dev, "apply a:b --stream orders --attach billing").expect_failure(1);
+    let error = sub(&dev, "apply a:b --stream orders --attach pusher").expect_failure(1);
     assert!(error.contains("without colons"), "{error}");
 }
 
 #[test]
 fn shards_are_raised_kept_and_never_lowered() {
     let dev = DevProcess::start().with_orders(&["a", "b", "c"]);
-    let apply = "apply billing --stream orders --attach billing";
+    let apply = "apply billing --stream orders --attach pusher";
     let status = || sub(&dev, "status billing --output json").json().remove(0);
     sub(&dev, &format!("{apply} --shards 2")).ok();
     assert_eq!(status()["streams"][1]["cursor"], "orders#1/2");
@@ -682,7 +682,7 @@ fn halted_lists_and_moves_what_a_recovery_has_lost() {
     let mut dev = DevProcess::start_with(&[&application.flag]);
     dev.run(["stream", "append", "orders", "kept"]).ok();
     application.values_at(1);
-    sub(&dev, "apply absent --stream orders --attach absent").ok();
+    sub(&dev, "apply absent --stream orders --attach pusher").ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     delete_log(&dev.data_dir());
     dev.run(["recover"]).ok();

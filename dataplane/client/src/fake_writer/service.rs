@@ -250,6 +250,20 @@ impl Writer for FakeWriterService {
         Err(refusal(Reason::Unimplemented).into())
     }
 
+    async fn erase(
+        &self,
+        _request: Request<pb::EraseRequest>,
+    ) -> Result<Response<pb::EraseResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
+    async fn list_erasures(
+        &self,
+        _request: Request<pb::ListErasuresRequest>,
+    ) -> Result<Response<pb::ListErasuresResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
     async fn remove_producers(
         &self,
         _request: Request<pb::RemoveProducersRequest>,

@@ -449,6 +449,7 @@ fn replace(log: &TestLog, page: Option<stored::PageRef>, merged: std::ops::Range
         page,
         merged_base_offset: base_offset,
         merged_next_offset: next_offset,
+        ..Default::default()
     })
 }
 

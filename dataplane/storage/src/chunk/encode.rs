@@ -91,6 +91,8 @@ pub struct EncryptedChunk {
     key: ObjectKey,
     chunk_ref: stored::ChunkRef,
     digests: Digests,
+    /// The digest that the batches lead to. Only an erasure makes it differ from `digests.after`.
+    content_digest: [u8; DIGEST_LEN],
 }
 
 /// Encrypts consecutive batches under a new random key and assigns a unique object key. This takes
@@ -125,6 +127,22 @@ pub fn encrypt_with_digest(
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
 ) -> Result<EncryptedChunk, EncryptError> {
+    build(identity, batches, digest_after, false, entropy)
+}
+
+/// With `has_erasures`, `digest_after` is that of the original records.
+pub(super) fn build(
+    identity: &ChunkIdentity<'_>,
+    batches: &[StoredBatch],
+    digest_after: [u8; DIGEST_LEN],
+    has_erasures: bool,
+    entropy: &dyn Entropy,
+) -> Result<EncryptedChunk, EncryptError> {
+    let content_digest = if has_erasures {
+        identity.digest_after(batches)?
+    } else {
+        digest_after
+    };
     let header = partial_header(identity, batches)?;
     let plain_len = usize::try_from(header.plain_bytes).map_err(|_| EncryptError::TooLarge)?;
     let frames: Vec<&[StoredBatch]> = frames(batches).collect();
@@ -159,6 +177,7 @@ pub fn encrypt_with_digest(
         total_len: u64::try_from(object.len()).map_err(|_| EncryptError::TooLarge)?,
         wrapped_key: identity.stream_key.wrap(&chunk_key),
         masked_digests: digests.mask(&chunk_key),
+        has_erasures,
         ..header
     };
     let head = header.encode_head(&rows, identity.stream_key, &keys);
@@ -169,67 +188,8 @@ pub fn encrypt_with_digest(
         key: identity.names.chunk_of(header.stream_id, &chunk_ref),
         chunk_ref,
         digests,
+        content_digest,
     })
-}
-
-/// Encrypts the records of consecutive chunks as one chunk, and verifies it. Each source is a
-/// reference with its whole object. The batches that end at or before `first` are left out.
-///
-/// Offsets, times and digests stay the same. So do the epoch and the key generation, which must be
-/// those of all sources, because neither may decrease along a stream.
-///
-/// # Errors
-///
-/// Names a source that is damaged. It names the first one if the sources do not form one chunk.
-pub fn merge(
-    names: &ObjectNames,
-    stream_id: StreamId,
-    intent: u64,
-    stream_key: &StreamKey,
-    (sources, first): (Vec<(stored::ChunkRef, Bytes)>, Offset),
-    entropy: &dyn Entropy,
-) -> Result<EncryptedChunk, DamagedError> {
-    let (oldest, _) = sources.first().cloned().unwrap_or_default();
-    let unmergeable = || DamagedError::new(names.chunk_of(stream_id, &oldest).as_str());
-    let mut batches = Vec::new();
-    let mut digests = None::<Digests>;
-    let mut generation = 0;
-    for (source, bytes) in sources {
-        let chunk = Chunk::open_ref(names, stream_id, &source, stream_key, &bytes)?;
-        let own = chunk.header().digests(stream_key).filter(|_| {
-            (source.epoch, source.key_generation) == (oldest.epoch, oldest.key_generation)
-        });
-        let own = own.ok_or_else(unmergeable)?;
-        digests = Some(Digests {
-            before: digests.unwrap_or(own).before,
-            ..own
-        });
-        generation = generation.max(source.generation.saturating_add(1));
-        batches.extend(chunk.open_all(&bytes)?);
-    }
-    let (digests, stream_key) = digests
-        .zip(stream_key.at_generation(oldest.key_generation))
-        .ok_or_else(unmergeable)?;
-    let mut before = DigestChain::new(&stream_key, digests.before);
-    let trimmed = batches.partition_point(|batch| batch.next_offset() <= first);
-    batches
-        .drain(..trimmed)
-        .for_each(|batch| before.push(&batch));
-    let identity = ChunkIdentity {
-        names,
-        epoch: oldest.epoch,
-        stream_id,
-        intent,
-        generation,
-        stream_key: &stream_key,
-        digest_before: before.digest(),
-    };
-    let batches: Vec<StoredBatch> = batches.into_iter().map(Into::into).collect();
-    let encrypted = encrypt_with_digest(&identity, &batches, digests.after, entropy).ok();
-    drop(batches);
-    encrypted
-        .filter(|encrypted| encrypted.verify(&identity).is_ok())
-        .ok_or_else(unmergeable)
 }
 
 /// Builds the header fields that are known without reading any record. The others are zero.
@@ -276,6 +236,7 @@ fn partial_header(
         frame_count: 0,
         intent: identity.intent,
         generation: identity.generation,
+        has_erasures: false,
         first_time_ms: first.append_time_ms,
         last_time_ms,
         plain_bytes,
@@ -408,8 +369,8 @@ impl EncryptedChunk {
             ..
         } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
-        let is_whole = chunk.verify_content(stream_key, &self.bytes) == Some(self.digests);
-        if is_whole {
+        let expected = (self.digests, self.content_digest);
+        if chunk.read_digests(stream_key, &self.bytes) == Some(expected) {
             Ok(())
         } else {
             Err(DamagedError::new(self.key.as_str()))
@@ -479,15 +440,25 @@ pub fn is_placeholder(chunk: &stored::ChunkRef) -> bool {
 
 impl Chunk {
     /// Returns the digests in the header, if the records in the whole `object` lead from the first
-    /// one to the second.
+    /// one to the second. In a chunk with erasures, they only have to match the head.
     #[must_use]
     pub fn verify_content(&self, stream_key: &StreamKey, object: &Bytes) -> Option<Digests> {
+        let (digests, content_digest) = self.read_digests(stream_key, object)?;
+        (content_digest == digests.after || self.header().has_erasures).then_some(digests)
+    }
+
+    /// Opens every frame. Returns the digests in the header, and the one that the records lead to.
+    fn read_digests(
+        &self,
+        stream_key: &StreamKey,
+        object: &Bytes,
+    ) -> Option<(Digests, [u8; DIGEST_LEN])> {
         let digests = self.header().digests(stream_key)?;
         let mut digest = DigestChain::new(stream_key, digests.before);
         for batches in self.open_frames(object).ok()? {
             batches.ok()?.iter().for_each(|batch| digest.push(batch));
         }
-        (digest.digest() == digests.after).then_some(digests)
+        Some((digests, digest.digest()))
     }
 
     /// Rebuilds the log's reference to this chunk during recovery. `head` must start with the bytes
@@ -548,6 +519,21 @@ mod tests {
             encrypted.verify(&identity).is_ok()
         };
         assert_eq!([verified(right), verified(wrong)], [true, false]);
+    }
+
+    #[test]
+    fn verify_compares_a_chunk_with_erasures_with_its_input() {
+        let stream = TestStream::new(1);
+        let identity = stream.identity();
+        let [right, mut wrong] = ["right", "wrong"].map(|value| {
+            let batches = stored(&[batch(7, 1_000, &[value])]);
+            build(&identity, &batches, [1; DIGEST_LEN], true, &stream.entropy).unwrap()
+        });
+        wrong.content_digest = right.content_digest;
+        assert_eq!(
+            [right, wrong].map(|it| it.verify(&identity).is_ok()),
+            [true, false]
+        );
     }
 
     #[test]

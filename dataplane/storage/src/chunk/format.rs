@@ -39,6 +39,7 @@ pub const VERSION: u16 = 1;
 const MAGIC: &[u8; 8] = b"PYRCHNK1";
 const CODEC_ZSTD: u8 = 1;
 const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
+const FLAG_ERASED: u16 = 1;
 
 /// The header of a chunk.
 ///
@@ -47,7 +48,7 @@ const CIPHER_AES_256_CBC_BLAKE3: u8 = 1;
 ///  16 16 cluster id   32  8 epoch
 ///  40  8 stream id    48  8 base_offset 56 8 next_offset
 ///  64  4 batch_count  68  4 frame_count 72 8 intent
-///  80  4 generation   84  1 codec (1 zstd)   85 1 cipher (1 AES-256-CBC + BLAKE3)   86 2 flags (0)
+///  80  4 generation   84  1 codec (1 zstd)   85 1 cipher (1 AES-256-CBC + BLAKE3)   86 2 flags
 ///  88  8 first_time_ms   96 8 last_time_ms   104 8 plain_bytes   112 8 total_len
 /// 120 40 wrapped chunk key
 /// 160 32 digest before  192 32 digest after, both encrypted
@@ -72,8 +73,11 @@ pub struct ChunkHeader {
     pub frame_count: u32,
     /// The log index of the `Seal` command.
     pub intent: u64,
-    /// The generation of the chunk: 0 for a sealed range, and higher for a merged chunk.
+    /// The generation of the chunk: 0 for a sealed range, and higher for a merged or rewritten chunk.
     pub generation: u32,
+    /// Whether an erasure has changed this chunk or one of its sources, which is bit 0 of the flags.
+    /// The digests are those of the original records, so they only link the chunk to its neighbours.
+    pub has_erasures: bool,
     /// The log time of the first batch, in milliseconds since the Unix epoch.
     pub first_time_ms: u64,
     /// The log time of the last batch. It is at least `first_time_ms`.
@@ -128,7 +132,7 @@ impl ChunkHeader {
         bytes.put_u32_le(self.generation);
         bytes.put_u8(CODEC_ZSTD);
         bytes.put_u8(CIPHER_AES_256_CBC_BLAKE3);
-        bytes.put_u16_le(0);
+        bytes.put_u16_le(if self.has_erasures { FLAG_ERASED } else { 0 });
         bytes.put_u64_le(self.first_time_ms);
         bytes.put_u64_le(self.last_time_ms);
         bytes.put_u64_le(self.plain_bytes);
@@ -182,6 +186,7 @@ impl ChunkHeader {
             frame_count,
             intent,
             generation,
+            has_erasures: flags & FLAG_ERASED != 0,
             first_time_ms: rest.get_u64_le(),
             last_time_ms: rest.get_u64_le(),
             plain_bytes: rest.get_u64_le(),
@@ -193,7 +198,8 @@ impl ChunkHeader {
             },
             writer_mac: take(&mut rest)?,
         };
-        let known = codec == CODEC_ZSTD && cipher == CIPHER_AES_256_CBC_BLAKE3 && flags == 0;
+        let known =
+            codec == CODEC_ZSTD && cipher == CIPHER_AES_256_CBC_BLAKE3 && flags & !FLAG_ERASED == 0;
         if known && header.is_valid() {
             Ok(header)
         } else {
@@ -412,6 +418,10 @@ pub const DIGEST_LEN: usize = 32;
 
 /// The digest of an empty stream.
 pub const DIGEST_START: [u8; DIGEST_LEN] = [0; DIGEST_LEN];
+
+/// The digest before a chunk with erasures whose trimmed batches were removed. Only the original
+/// records would lead to the real one.
+pub const DIGEST_UNKNOWN: [u8; DIGEST_LEN] = [0xff; DIGEST_LEN];
 
 /// The running digest of a stream.
 ///

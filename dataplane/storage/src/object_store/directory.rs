@@ -2,35 +2,31 @@
 //!
 //! ```text
 //! <root>/<key>                    one file for each object; slashes of the key are directories
-//! <root>/.pyramid-store/new/      files that are being written
-//! <root>/.pyramid-store/users     locked (shared) while a store is open
+//! <root>/.pyramid-store/new/      files that are being written, each locked by its put
 //! <root>/.pyramid-store/compare   locked while a put compares versions
 //! ```
 //!
 //! A put writes a temporary file in `.pyramid-store/new`, syncs it, moves it into place and syncs
 //! the directories. If the object must not exist, the move is a hard link, so the file system picks
-//! a single winner. After a crash the object is either complete or absent. The next `open` removes
-//! leftover temporary files, unless another store is using the directory.
+//! a single winner. After a crash the object is either complete or absent. Every `open` and every
+//! listing removes the temporary files of killed puts, because an erasure takes a listing as proof
+//! that no other copy is left.
 //!
 //! A store that is opened for reading writes nothing, so it works on a read-only volume.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File, TryLockError},
     io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
     ops::Range,
     path::{Path, PathBuf},
-    process,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use pyramid_protocol::checksum::{crc32c, crc32c_append};
-use pyramid_runtime::{create_directory, sync_directory};
+use pyramid_runtime::{Entropy as _, SystemEntropy, create_directory, sync_directory};
 use tokio::sync::Semaphore;
 
 use super::api::{
@@ -189,11 +185,7 @@ const METADATA_DIR: &str = ".pyramid-store";
 #[derive(Debug)]
 struct RootDir {
     path: PathBuf,
-    /// A counter for the names of temporary files.
-    next_file: AtomicU64,
-    /// A shared lock that keeps other processes from removing this store's temporary files. It is
-    /// `None` for a read-only store.
-    _users: Option<File>,
+    is_read_only: bool,
     /// Whether [`METADATA_DIR`] existed when the store was opened. A copy of a bucket does not have
     /// it.
     has_metadata_dir: bool,
@@ -208,31 +200,16 @@ impl RootDir {
         let own = path.join(METADATA_DIR);
         let new = own.join("new");
         fs::create_dir_all(&new).map_err(failed)?;
-        let lock_file = |name| {
-            OpenOptions::new()
-                .create(true)
-                .truncate(false)
-                .write(true)
-                .open(own.join(name))
-        };
-        let users = lock_file("users").map_err(failed)?;
-        if users.try_lock().is_ok() {
-            for leftover in fs::read_dir(&new).map_err(failed)? {
-                fs::remove_file(leftover.map_err(failed)?.path()).map_err(failed)?;
-            }
-            users.unlock().map_err(failed)?;
-        }
-        users.lock_shared().map_err(failed)?;
         for dir in [&new, &own, &path] {
             sync_directory(dir).map_err(failed)?;
         }
-        let next_file = AtomicU64::new(0);
-        Ok(Self {
+        let root = Self {
             path,
-            next_file,
-            _users: Some(users),
+            is_read_only: false,
             has_metadata_dir: true,
-        })
+        };
+        root.remove_leftovers().map_err(failed)?;
+        Ok(root)
     }
 
     fn open_to_read(path: &Path) -> Result<Self, Error> {
@@ -243,8 +220,7 @@ impl RootDir {
         let has_metadata_dir = path.join(METADATA_DIR).is_dir();
         Ok(Self {
             path,
-            next_file: AtomicU64::new(0),
-            _users: None,
+            is_read_only: true,
             has_metadata_dir,
         })
     }
@@ -265,7 +241,7 @@ impl RootDir {
                 Ok(version_with_checksum(bytes, checksum))
             });
         if moved.is_err() {
-            // If this fails, the next `open` removes the file.
+            // If this fails, the next listing removes the file.
             let _ignored = fs::remove_file(&written);
         }
         moved
@@ -360,6 +336,10 @@ impl RootDir {
 
     fn list(&self, prefix: &str, after: Option<&ObjectKey>) -> Result<Listing, Error> {
         self.check_mounted("list", prefix)?;
+        if !self.is_read_only {
+            self.remove_leftovers()
+                .map_err(|source| io_error("clean", METADATA_DIR, &source))?;
+        }
         let filter = KeyFilter {
             prefix,
             after: after.map(ObjectKey::as_str),
@@ -400,20 +380,43 @@ impl RootDir {
         })
     }
 
-    /// Creates a temporary file with a unique name.
+    /// Creates and locks a temporary file. Its name is random, so no later file gets it.
     fn new_file(&self) -> io::Result<(PathBuf, File)> {
         loop {
-            let number = self.next_file.fetch_add(1, Ordering::Relaxed);
-            let name = format!("{}-{number}", process::id());
+            let name = format!("{:016x}", SystemEntropy.u64());
             let path = self.path.join(METADATA_DIR).join("new").join(name);
-            match OpenOptions::new().write(true).create_new(true).open(&path) {
-                Ok(file) => return Ok((path, file)),
-                // The name belongs to another store in this process, or to an earlier process with
-                // the same id.
-                Err(source) if source.kind() == ErrorKind::AlreadyExists => {}
-                Err(source) => return Err(source),
+            let file = File::create_new(&path)?;
+            match file.try_lock() {
+                Ok(()) if path.try_exists()? => return Ok((path, file)),
+                // A listing took it for a leftover before it was locked.
+                Ok(()) | Err(TryLockError::WouldBlock) => {}
+                Err(TryLockError::Error(source)) => return Err(source),
             }
         }
+    }
+
+    /// Durably removes the temporary files that no put has locked.
+    fn remove_leftovers(&self) -> io::Result<()> {
+        let new = self.path.join(METADATA_DIR).join("new");
+        for entry in fs::read_dir(&new)? {
+            let entry = entry?;
+            // NFS keeps a removed file under such a name until it is closed.
+            if entry.file_name().as_encoded_bytes().starts_with(b".") {
+                continue;
+            }
+            let path = entry.path();
+            let removed = File::open(&path).and_then(|file| match file.try_lock_shared() {
+                Ok(()) => fs::remove_file(&path).and_then(|()| sync_directory(&new)),
+                Err(TryLockError::WouldBlock) => Ok(()),
+                Err(TryLockError::Error(source)) => Err(source),
+            });
+            match removed {
+                // Its put has finished, or another listing has removed it.
+                Err(source) if is_absent(&source) => {}
+                removed => removed?,
+            }
+        }
+        Ok(())
     }
 }
 
@@ -661,17 +664,26 @@ mod tests {
     async fn open_removes_temporary_files_left_by_a_crash() {
         let root = tempfile::tempdir().unwrap();
         let store = DirectoryStore::open(root.path()).await.unwrap();
-        // Simulate a put that crashed before its rename.
-        let torn = root.path().join(".pyramid-store/new/99-0");
-        fs::write(&torn, b"cont").unwrap();
-        assert_eq!(store.list("", None).await.unwrap().objects, []);
-
-        // The file may belong to the store that is still open, so it is kept.
-        let second = DirectoryStore::open(root.path()).await.unwrap();
-        assert_eq!(temporary_files(root.path()), std::slice::from_ref(&torn));
-        drop((store, second));
+        let (torn, put) = store.root.new_file().unwrap();
+        let _second = DirectoryStore::open(root.path()).await.unwrap();
+        assert_eq!(temporary_files(store.root()), [torn]);
+        // A crash releases the lock.
+        put.unlock().unwrap();
         let _third = DirectoryStore::open(root.path()).await.unwrap();
         assert_eq!(temporary_files(root.path()), Vec::<PathBuf>::new());
+    }
+
+    #[tokio::test]
+    async fn listing_removes_only_the_files_of_killed_puts() {
+        let root = tempfile::tempdir().unwrap();
+        let store = DirectoryStore::open(root.path()).await.unwrap();
+        let (running, _put) = store.root.new_file().unwrap();
+        fs::write(running.with_file_name("killed"), CONTENT).unwrap();
+        let reader = DirectoryStore::open_to_read(root.path()).await.unwrap();
+        assert_eq!(reader.list("", None).await.unwrap().objects, []);
+        assert_eq!(temporary_files(store.root()).len(), 2);
+        assert_eq!(store.list("", None).await.unwrap().objects, []);
+        assert_eq!(temporary_files(store.root()), [running]);
     }
 
     #[tokio::test]
@@ -818,7 +830,7 @@ mod tests {
                 .is_ok()
         });
         // Unblock the threads, because dropping the runtime waits for them.
-        let _writer = OpenOptions::new()
+        let _writer = fs::OpenOptions::new()
             .read(true)
             .write(true)
             .open(&pipe)

@@ -421,6 +421,7 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
         ..user_request()
     };
     let client = pki.open("user", &request);
+    let serial = client.status().serial;
     let good = pipes.clone();
     let mut clients = JoinSet::new();
     clients.spawn(async move { read_greeting(connect(&client, &good).await?).await });
@@ -431,6 +432,7 @@ async fn accept_returns_listener_errors_but_not_handshake_errors() {
             address: String::new(),
             identity: Some(user_id()),
             namespace_uid: Some("4f1c".into()),
+            serial: Some(serial.into()),
         }
     );
     first.write_all(b"hello\n").await.unwrap();

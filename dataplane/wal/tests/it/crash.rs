@@ -127,6 +127,31 @@ fn crash_during_recycling_loses_no_acknowledged_entry() {
     );
 }
 
+#[test]
+fn crash_during_a_scrub_loses_no_acknowledged_entry() {
+    use WorkloadStep::{Append, Commit, Kill, Purge, Scrub, Turn};
+    // The restart makes the spare stale.
+    let steps = [
+        Append(vec![100]),
+        Commit,
+        Turn,
+        Kill,
+        Scrub,
+        Turn,
+        Append(vec![100]),
+        Turn,
+        Purge,
+        Turn,
+    ];
+    let mut whole = WalHarness::new(new_disk(), 0);
+    whole.run(&steps);
+    assert_eq!(whole.wal().oldest_stored_index(), 2);
+    let mut counts = CrashStats::default();
+    for at in 0..whole.disk.operations() {
+        crash_at(at, 0, &steps, &mut counts);
+    }
+}
+
 /// After a burst, a small block is written together with the zeros that follow it. Here, the zeros
 /// replace the stale blocks of a recycled segment, so that a power cut leaves a mix of both.
 #[test]

@@ -11,6 +11,7 @@ mod crash;
 mod damage;
 mod full;
 mod partial;
+mod scrub;
 mod workload;
 
 use std::path::Path;

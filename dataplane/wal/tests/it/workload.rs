@@ -42,6 +42,8 @@ pub(crate) enum WorkloadStep {
     Commit,
     Truncate,
     Purge,
+    /// Starts to remove the bytes of all committed entries.
+    Scrub,
     /// The volume was compared with the bucket.
     Compare,
     /// Everything queued is written.
@@ -210,6 +212,7 @@ impl WalHarness {
                 let callback = self.model.callback();
                 self.wal().purge(purged, callback).unwrap();
             }
+            WorkloadStep::Scrub => self.wal().scrub(committed.map(|id| id.index)),
             // A comparison changes nothing that the model tracks.
             WorkloadStep::Compare => self.wal().mark_verified(Box::new(|_| ())).unwrap(),
             WorkloadStep::Turn => self.turn(),

@@ -24,6 +24,8 @@ use tonic::codegen::http::uri::Authority;
 use tonic::{Request, Response, Status};
 
 use self::list_config::list_page;
+use crate::api::audit::ConnectionAudit;
+use crate::api::audited::{stream_event, subscription_event};
 use crate::api::cursors;
 use crate::api::streams::{
     ID_ATTEMPTS_MAX, page_len, remove_producers, stream_info, unexpected_outcome,
@@ -300,13 +302,17 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::PutStreamsRequest>,
     ) -> Result<Response<pb::PutStreamsResponse>, Status> {
+        let audit = ConnectionAudit::of(&request)?;
         let pb::PutStreamsRequest {
             cluster_id,
             streams,
         } = request.into_inner();
         let member = self.leader(&cluster_id).await?;
         let results = stream::iter(streams).map(async |stream| {
-            let (result, created) = match put_stream(&member, stream).await {
+            let pending = audit.start_change(stream_event(&stream));
+            let put = put_stream(&member, stream).await;
+            pending.finish(put.as_ref().err());
+            let (result, created) = match put {
                 Ok((info, created)) => (PutResult::Stream(info), created),
                 Err(refusal) => (PutResult::Refused(refusal), false),
             };
@@ -332,7 +338,7 @@ impl Admin for AdminService {
         let found = member.view.read(|state, live| {
             let stream = state.stream_by_name(&name)?;
             Some(pb::GetStreamConfigResponse {
-                stream: Some(stream_info(state, live, stream, recovery_point_ms)),
+                stream: Some(stream_info(&member, state, live, stream, recovery_point_ms)),
                 object: Some(stream.object.clone().into()),
                 permissions: Some((*stream.permissions).clone().into()),
             })
@@ -422,6 +428,7 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::PutSubscriptionsRequest>,
     ) -> Result<Response<pb::PutSubscriptionsResponse>, Status> {
+        let audit = ConnectionAudit::of(&request)?;
         let pb::PutSubscriptionsRequest {
             cluster_id,
             subscriptions,
@@ -429,7 +436,9 @@ impl Admin for AdminService {
         let member = self.leader(&cluster_id).await?;
         let mut results = Vec::with_capacity(subscriptions.len());
         for subscription in subscriptions {
+            let pending = audit.start_change(subscription_event(&subscription));
             let refused = put_subscription(&member, subscription).await.err();
+            pending.finish(refused.as_ref());
             results.push(pb::PutSubscriptionResult { refused });
         }
         Ok(Response::new(pb::PutSubscriptionsResponse { results }))
@@ -489,9 +498,9 @@ impl Admin for AdminService {
         member.ensure_leader().await?;
         let limit = page_len(limit);
         let recovery_point_ms = member.shipper.recovery_point_ms().await;
-        let list = member
-            .view
-            .read(|state, live| list_page(state, live, recovery_point_ms, &after, limit))?;
+        let list = member.view.read(|state, live| {
+            list_page(&member, state, live, recovery_point_ms, &after, limit)
+        })?;
         Ok(Response::new(list))
     }
 
@@ -751,7 +760,7 @@ async fn describe_stream(member: &Member, name: &StreamName) -> Option<pb::Strea
     member.view.read(|state, live| {
         state
             .stream_by_name(name)
-            .map(|stream| stream_info(state, live, stream, recovery_point_ms))
+            .map(|stream| stream_info(member, state, live, stream, recovery_point_ms))
     })
 }
 

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
+use crate::api::audit::ConnectionAudit;
 use crate::api::condition::parse_condition;
 use crate::api::cursors::{self, AppendCursor};
 use crate::api::limits::{DecodedRequest, MessageStream, RawRequest};
@@ -76,6 +77,7 @@ pub(super) struct Session {
     caller: Caller,
     allowance: Arc<Allowance>,
     account: MemoryAccount,
+    audit: ConnectionAudit,
     leadership: Leadership,
     /// Completes when the session must close. It is not polled once `is_closing` is set.
     interrupted: BoxFuture<'static, Refusal>,
@@ -181,6 +183,7 @@ impl Session {
         member: Arc<Member>,
         caller: Caller,
         account: MemoryAccount,
+        audit: ConnectionAudit,
         requests: MessageStream<RawRequest>,
         leadership: Leadership,
     ) -> Self {
@@ -196,6 +199,7 @@ impl Session {
             member,
             caller,
             account,
+            audit,
             requests,
             is_closing: false,
             final_status: None,
@@ -306,7 +310,7 @@ impl Session {
                 .values()
                 .filter_map(|it| state.stream(it.stream_id));
             streams.any(|stream| {
-                self.caller.access(Permission::Append, stream, state) == AccessDecision::Allowed
+                self.caller.access(Permission::Append, stream) == AccessDecision::Allowed
             })
         });
         if !is_unused && !is_authorized {
@@ -365,6 +369,9 @@ impl Session {
             metrics.record_append(&result, record_bytes, slot.arrived_at.elapsed());
         } else if let Err(refusal) = &result {
             metrics.refused(Call::Append, refusal);
+        }
+        if let Err(refusal) = &result {
+            self.audit.append_refused(stream, refusal.reason(), false);
         }
         self.set_response(&slot, result);
         while let Some(state) = self.streams.get_mut(stream)
@@ -436,6 +443,7 @@ impl Session {
             None => {
                 let state = StreamState::resolve(member, caller, version, stream)?;
                 self.account.mark_authorized();
+                self.audit.append_allowed(stream, state.stream_id.get());
                 self.streams.entry(stream.to_owned()).or_insert(state)
             }
         };
@@ -506,6 +514,8 @@ impl Session {
     /// Refuses an append that has not reached the appender, and all later ones to its stream.
     fn refuse(&mut self, incoming: &IncomingAppend, refusal: Refusal) {
         self.member.metrics.refused(Call::Append, &refusal);
+        self.audit
+            .append_refused(&incoming.request.stream, refusal.reason(), true);
         self.permission_check.schedule();
         self.broken_streams
             .insert(self.hasher.hash_one(incoming.request.stream.as_str()));
@@ -536,7 +546,7 @@ impl StreamState {
             let stream = state
                 .stream_by_name(&stream)
                 .ok_or_else(|| caller.stream_not_found(name))?;
-            caller.check(Permission::Append, stream, state)?;
+            caller.check(Permission::Append, stream)?;
             Ok(Self::new(stream.id, stream.revision, config_version))
         })
     }
@@ -566,7 +576,7 @@ impl StreamState {
         if self.checked_version != config_version {
             member.view.read(|view, _| {
                 let stored = existing_stream(view, caller, &request.stream, self.stream_id)?;
-                caller.check(Permission::Append, stored, view)
+                caller.check(Permission::Append, stored)
             })?;
             self.checked_version = config_version;
         }

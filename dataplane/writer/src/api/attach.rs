@@ -23,7 +23,7 @@ use tonic::Status;
 use crate::api::limits::{MessageStream, RawRequest};
 use crate::log::appender::Leadership;
 use crate::member::attachments::{AttachGuard, LeaseStatus, is_exclusive};
-use crate::member::permissions::{AccessDecision, Caller, Permission};
+use crate::member::permissions::Caller;
 use crate::member::{Member, lag, parking, refusals};
 use crate::memory::MemoryAccount;
 use crate::metrics::Call;
@@ -400,8 +400,7 @@ fn readable_stream<'a>(
     name: &str,
 ) -> Option<&'a pyramid_state::Stream> {
     let stream = state.stream_by_name(&name.parse().ok()?)?;
-    let access = caller.access(Permission::Read, stream, state);
-    (access == AccessDecision::Allowed).then_some(&**stream)
+    caller.can_read(stream).then_some(&**stream)
 }
 
 /// Returns the part of an assignment that depends only on the configuration. It lists the first

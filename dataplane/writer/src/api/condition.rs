@@ -10,7 +10,7 @@ use pyramid_state::{AppendRefusal, State, Stream};
 
 use crate::api::streams::existing_stream;
 use crate::log::appender::Condition;
-use crate::member::permissions::Caller;
+use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 
 /// Returns the condition of an append to the stream `stream_id`, if it has one.
@@ -40,7 +40,16 @@ pub(super) fn parse_condition(
     }
     let since = member.view.read(|state, _| {
         let stream = existing_stream(state, caller, &request.stream, stream_id)?;
-        in_current_epoch(since, stream, state)
+        // The response reveals whether the stream has a key, and at which offset.
+        caller
+            .check(Permission::Read, stream)
+            .map_err(|mut refusal| {
+                if refusal.reason() == Reason::Denied {
+                    refusal.message += ", which a condition on keys needs; add it to the readers";
+                }
+                refusal
+            })?;
+        in_current_epoch("unchanged_since", since, stream, state)
     })?;
     Ok(Some(Condition::new(since, keys)))
 }
@@ -66,7 +75,13 @@ fn distinct_keys(records: Option<&Records>) -> Result<BTreeSet<&[u8]>, Refusal> 
 }
 
 /// Returns the same place in the Writer's epoch, or refuses a position that is not in the stream.
-fn in_current_epoch(since: Position, stream: &Stream, state: &State) -> Result<Position, Refusal> {
+/// `field` names it in the refusal.
+pub(super) fn in_current_epoch(
+    field: &str,
+    since: Position,
+    stream: &Stream,
+    state: &State,
+) -> Result<Position, Refusal> {
     let epoch = state.epoch();
     if !state.descends_from(since.epoch) {
         return Err(refusals::epoch_unknown(epoch, since.epoch));
@@ -79,7 +94,7 @@ fn in_current_epoch(since: Position, stream: &Stream, state: &State) -> Result<P
     }
     if since.offset > stream.next {
         let message = format!(
-            "unchanged_since is beyond the end of the stream, which ends at {}; send a position \
+            "{field} is beyond the end of the stream, which ends at {}; send a position \
              that was read from this stream",
             stream.next
         );

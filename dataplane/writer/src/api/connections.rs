@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1::Refusal;
+use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::fair_limit::FairLimit;
 use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge};
 use tokio::time::timeout;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
+use crate::api::audit::ConnectionAudit;
 use crate::api::frames::FrameMeter;
 use crate::api::stalls::ConnectionWindow;
 use crate::memory::ClientMemory;
@@ -45,6 +47,7 @@ pub(super) struct PortServer {
     pub(super) routes: Routes,
     pub(super) clients: Arc<ClientMemory>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) audit: AuditLog,
     pub(super) shutdown: CancellationToken,
 }
 
@@ -73,6 +76,7 @@ impl PortServer {
     ) -> BoxFuture<'static, ()> {
         let peer = accepted.peer();
         let account = self.clients.account(peer);
+        let audit = ConnectionAudit::new(self.audit.clone(), peer.clone(), account.clone());
         // Administrators use no pool, so that no tenant can keep them out.
         let is_exempt =
             self.port == Port::Admin && peer.identity.as_ref().is_none_or(SpiffeId::is_operator);
@@ -111,6 +115,7 @@ impl PortServer {
             }
             request.extensions_mut().insert(account.clone());
             request.extensions_mut().insert(window.clone());
+            request.extensions_mut().insert(audit.clone());
             Ok(request)
         };
         let service = InterceptedService::new(self.routes.clone(), admit);

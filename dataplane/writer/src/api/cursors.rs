@@ -197,7 +197,7 @@ pub(super) async fn list(
     let stored = member.view.read(|state, _| {
         let stream = state
             .stream_by_name(&name)
-            .filter(|stream| caller.can_see(stream, state));
+            .filter(|stream| caller.can_see(stream));
         stream.map(|stream| Arc::clone(&stream.cursors))
     });
     let stored = stored.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
@@ -231,7 +231,7 @@ pub(super) async fn change(
     charge_command(member, caller)?;
     let command = stored::ChangeCursors {
         stream_id,
-        change: Some(change.clone()),
+        change: Some(change),
     };
     let outcome = member
         .command_of(caller, Command::ChangeCursors(command))
@@ -239,7 +239,6 @@ pub(super) async fn change(
     let ControlOutcome::CursorsChanged { count } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
-    tracing::info!(stream = %name, ?change, count, identity = caller.identity(), "changed cursors");
     Ok(pb::ChangeCursorsResponse { changed: count })
 }
 

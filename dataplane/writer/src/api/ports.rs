@@ -26,6 +26,8 @@ use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
 
 use crate::api::admin::{AdminService, Bootstrapper};
+use crate::api::audit::ConnectionAudit;
+use crate::api::audited::Audited;
 use crate::api::connections::PortServer;
 use crate::api::limits::LimitedService;
 use crate::api::service::WriterService;
@@ -51,7 +53,7 @@ pub(crate) fn serve(
     memory: &Memory,
     shutdown: &CancellationToken,
 ) -> JoinSet<()> {
-    let writer_service = WriterServer::new(WriterService::new(phase.clone()))
+    let writer_service = WriterServer::new(Audited(WriterService::new(phase.clone())))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let (health, health_service) = health_reporter();
@@ -64,7 +66,7 @@ pub(crate) fn serve(
         service: health_service,
     };
     let reporting = report_health(phase.clone(), health, shutdown.clone());
-    let admin_service = AdminServer::new(AdminService::new(phase, bootstrapper, tls))
+    let admin_service = AdminServer::new(Audited(AdminService::new(phase, bootstrapper, tls)))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let fence = permissions::OperatorFence::default();
     let authorize = move |request: tonic::Request<()>| {
@@ -78,10 +80,12 @@ pub(crate) fn serve(
     let admin = ops.count_connections(Port::Admin, admin);
     let writer_service = CountRefusals {
         service: writer_service,
+        port: Port::Writer,
         metrics: Arc::clone(&metrics),
     };
     let admin_service = CountRefusals {
         service: admin_service,
+        port: Port::Admin,
         metrics,
     };
     let mut servers = JoinSet::new();
@@ -96,6 +100,7 @@ pub(crate) fn serve(
             routes: routes.prepare(),
             clients: Arc::clone(&memory.clients),
             metrics: Arc::clone(&ops.metrics),
+            audit: ops.audit.clone(),
             shutdown: shutdown.clone(),
         };
         servers.spawn(server.run(accept));
@@ -104,10 +109,12 @@ pub(crate) fn serve(
 }
 
 /// A layer that counts the calls that are refused with a status. Refusals within a streaming call
-/// are messages, and are counted where they are created.
+/// are messages, and are counted where they are created. It also audits the denials of the Admin port,
+/// which never reach the service.
 #[derive(Clone)]
 struct CountRefusals<S> {
     service: S,
+    port: Port,
     metrics: Arc<Metrics>,
 }
 
@@ -130,13 +137,21 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let metrics = Arc::clone(&self.metrics);
+        let audit = request.extensions().get::<ConnectionAudit>();
+        let admin_call = audit
+            .filter(|_| self.port == Port::Admin)
+            .map(|audit| (audit.clone(), request.uri().clone()));
         let response = self.service.call(request);
         Box::pin(async move {
             let response = response.await?;
             // A call that is refused before it starts carries its status in the headers.
             let status = Status::from_header_map(response.headers());
             if let Some(status) = status.filter(|status| status.code() != Code::Ok) {
-                metrics.refused(Call::Other, &Refusal::from_status(&status));
+                let refusal = Refusal::from_status(&status);
+                metrics.refused(Call::Other, &refusal);
+                if let Some((audit, uri)) = admin_call {
+                    audit.admin_refused(uri.path(), refusal.reason());
+                }
             }
             Ok(response)
         })

@@ -24,7 +24,7 @@ pub(super) fn append(member: Arc<Member>, caller: Caller) -> Precheck {
         let is_allowed = parse_name(name).is_ok_and(|name| {
             member.view.read(|state, _| {
                 state.stream_by_name(&name).is_some_and(|stream| {
-                    caller.access(Permission::Append, stream, state) == AccessDecision::Allowed
+                    caller.access(Permission::Append, stream) == AccessDecision::Allowed
                 })
             })
         });

@@ -5,7 +5,8 @@
 //! object store during the read.
 //!
 //! A chunk is sent as a location if the caller can decode its version. The Writer reads all others
-//! itself, so that readers can be older than the chunks.
+//! itself, so that readers can be older than the chunks. It also reads those that may have a trimmed
+//! or an erased record, because a location has the keys of the whole chunk.
 //!
 //! Small chunks are fetched in parallel, within the memory that one large chunk needs.
 //!
@@ -17,8 +18,10 @@
 //! it exists. In place of any such claim, it responds with `NOT_LEADER`.
 
 mod archived;
+mod erased;
 mod failures;
 mod form;
+mod limit;
 mod start;
 
 use std::collections::VecDeque;
@@ -38,17 +41,20 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, Position, StoredBatch, StreamId, StreamName, batch};
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::Subscription;
-use pyramid_state::{State, Stream as StreamState};
+use pyramid_state::{Extent as _, State, Stream as StreamState};
 use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition as ChunkStart};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
 use self::archived::ArchivedEnd;
+use self::erased::Mask;
+pub(super) use self::erased::key_digester;
 use self::failures::{
     known_loss_refusal, member_refusal, read_refusal, store_refusal, trimmed_refusal,
 };
 use self::form::BatchForm;
+use self::limit::ReadLimit;
 use self::start::start_offset;
 use crate::api::streams::{existing_stream, parse_name, resolve};
 use crate::log::appender::Leadership;
@@ -194,8 +200,6 @@ struct ReadSession {
     leadership: Option<Leadership>,
     /// Signals configuration changes, which may revoke the read permission.
     configuration: watch::Receiver<u64>,
-    /// Signals subscription changes. Other permission changes arrive as changes of the stream.
-    subscriptions: watch::Receiver<()>,
     name: StreamName,
     stream_id: StreamId,
     /// The offset of the next record to send.
@@ -231,13 +235,6 @@ struct OpenChunk {
     _reservation: MemoryReservation,
 }
 
-/// The remaining record and byte limits of a read. The first batch is sent regardless.
-struct ReadLimit {
-    records: Option<u64>,
-    bytes: Option<u64>,
-    is_first: bool,
-}
-
 /// The source of the next item.
 enum NextSource {
     /// A chunk, and its page if it is in one.
@@ -245,6 +242,8 @@ enum NextSource {
     Page(Arc<StreamState>, PageRef),
     Live {
         end: Offset,
+        /// Whether an erasure reaches these records.
+        needs_mask: bool,
     },
     CaughtUp {
         /// Whether the stream has further records, which are not archived yet.
@@ -312,7 +311,6 @@ async fn open_session(
     let allowance = member.allowances.of(&caller);
     drop(allowance.steps.take().await);
     let configuration = member.view.configuration();
-    let subscriptions = member.view.subscriptions();
     let stream = resolve(&member, &caller, Permission::Read, &name, request.stream_id)?;
     account.mark_authorized();
     let mut archived = None;
@@ -322,7 +320,7 @@ async fn open_session(
     let subscription = member.view.subscribe([stream.id].into());
     let (stream, epoch) = member.view.read(|state, _| {
         let stream = existing_stream(state, &caller, name.as_str(), stream.id)?;
-        caller.check(Permission::Read, stream, state)?;
+        caller.check(Permission::Read, stream)?;
         Ok::<_, Refusal>((Arc::clone(stream), state.epoch()))
     })?;
     let end = readable_end(&stream, archived.as_mut());
@@ -348,11 +346,7 @@ async fn open_session(
         stale,
     };
     let limit = |limit: u64| (limit > 0).then_some(limit);
-    let read_limit = ReadLimit {
-        records: limit(request.max_records),
-        bytes: limit(request.max_bytes),
-        is_first: true,
-    };
+    let read_limit = ReadLimit::new(limit(request.max_records), limit(request.max_bytes));
     let reader = ReadSession {
         stream_id: stream.id,
         name,
@@ -371,7 +365,6 @@ async fn open_session(
         chunk: None,
         ahead: VecDeque::new(),
         configuration,
-        subscriptions,
         leadership,
         caller,
         allowance,
@@ -502,20 +495,19 @@ impl ReadSession {
                 NextSource::Page(..) => {}
                 // The Writer tries a lost chunk itself, because it may have been restored.
                 NextSource::Chunk(stream, chunk, _)
-                    if self.wants_location(&chunk) && stream.loss_end(self.position).is_none() =>
+                    if self.gets_location(&stream, &chunk)
+                        && stream.loss_end(self.position).is_none() =>
                 {
-                    let located = self.locate(&stream, &chunk).await?;
-                    // The permission may have been revoked during the object store call, and the
-                    // location contains keys.
-                    self.check_permission()?;
-                    return Ok(Some(located));
+                    if let Some(item) = self.locate(&stream, &chunk).await? {
+                        return Ok(Some(item));
+                    }
                 }
                 NextSource::Chunk(stream, chunk, page) => {
                     let page = page.as_deref().map_or(&[][..], Vec::as_slice);
                     self.open_chunks(&stream, chunk, page)?;
                 }
-                NextSource::Live { end } => {
-                    let item = match self.read_tail(end) {
+                NextSource::Live { end, needs_mask } => {
+                    let item = match self.read_tail(end).filter(|_| !needs_mask) {
                         Some(batches) => self.send(ReadSource::Wal, batches)?,
                         None => Box::pin(self.send_live(end)).await?,
                     };
@@ -544,8 +536,6 @@ impl ReadSession {
                     tokio::select! {
                         Some(()) = OptionFuture::from(archived.map(ArchivedEnd::changed)) => {}
                         _ = self.subscription.changed() => {}
-                        // The view outlives the reader, so this cannot fail.
-                        _ = self.subscriptions.changed() => {}
                     }
                     // One append may wake thousands of readers.
                     drop(self.allowance.steps.take().await);
@@ -555,10 +545,11 @@ impl ReadSession {
     }
 
     /// Returns whether the caller fetches `chunk` itself. A placeholder has no object to fetch.
-    fn wants_location(&self, chunk: &ChunkRef) -> bool {
+    fn gets_location(&self, stream: &StreamState, chunk: &ChunkRef) -> bool {
         chunk.version != 0
             && self.chunk_versions.contains(&chunk.version)
             && self.may_reach(chunk.next_offset)
+            && !stream.has_hidden_records(&chunk.offsets())
     }
 
     /// Returns whether the read may send the records before `offset` without waiting for the archive.
@@ -609,7 +600,7 @@ impl ReadSession {
         }
         while let Some(next) = index::chunk_at(page, Offset::new(end))
             .or_else(|| stream.chunks.at(Offset::new(end)))
-            .filter(|next| next.base_offset == end && !self.wants_location(next))
+            .filter(|next| next.base_offset == end && !self.gets_location(stream, next))
             && self.may_reach(next.next_offset)
             && memory_bytes + open_bytes(next) <= OPEN_CHUNKS_BYTES_MAX
             && self
@@ -648,7 +639,7 @@ impl ReadSession {
         self.configuration.mark_unchanged();
         self.member.view.read(|state, _| {
             let stream = existing_stream(state, &self.caller, self.name.as_str(), self.stream_id)?;
-            self.caller.check(Permission::Read, stream, state)
+            self.caller.check(Permission::Read, stream)
         })
     }
 
@@ -692,11 +683,25 @@ impl ReadSession {
         view.read(|state, _| self.source_in(state))
     }
 
-    fn source_in(&mut self, state: &State) -> Result<NextSource, Refusal> {
+    /// Returns the stream, unless it was deleted or the position was trimmed.
+    fn stream_in<'a>(&self, state: &'a State) -> Result<&'a Arc<StreamState>, Refusal> {
         let stream = existing_stream(state, &self.caller, self.name.as_str(), self.stream_id)?;
         if self.position < stream.first {
             return Err(trimmed_refusal(stream, self.position));
         }
+        Ok(stream)
+    }
+
+    /// Returns the stream as it is after a wait, unless the read may no longer continue.
+    fn current_stream(&mut self) -> Result<Arc<StreamState>, Refusal> {
+        self.check_permission()?;
+        self.member
+            .view
+            .read(|state, _| self.stream_in(state).cloned())
+    }
+
+    fn source_in(&mut self, state: &State) -> Result<NextSource, Refusal> {
+        let stream = self.stream_in(state)?;
         let end = readable_end(stream, self.archived.as_mut());
         if self.position >= end {
             let awaits_archive = self.position < stream.next;
@@ -712,17 +717,27 @@ impl ReadSession {
                 .ok_or_else(|| self.gap_refusal())?;
             return Ok(NextSource::Chunk(Arc::clone(stream), chunk.clone(), None));
         }
-        Ok(NextSource::Live { end })
+        let offsets = self.position.get()..end.get();
+        let needs_mask = stream
+            .erasures
+            .as_ref()
+            .is_some_and(|it| it.may_select(&offsets));
+        Ok(NextSource::Live { end, needs_mask })
     }
 
-    async fn locate(&mut self, stream: &StreamState, chunk: &ChunkRef) -> Result<Item, Refusal> {
+    /// Returns the location of `chunk`, or `None` if the source must be chosen again.
+    async fn locate(
+        &mut self,
+        stream: &StreamState,
+        chunk: &ChunkRef,
+    ) -> Result<Option<Item>, Refusal> {
         // A merge may have replaced the chunks that were fetched ahead with this one.
         self.ahead.clear();
         if self.locations_sent == LOCATIONS_PER_READ_MAX {
-            return Ok(Item::ContinueAt(pb::ContinueAt {
+            return Ok(Some(Item::ContinueAt(pb::ContinueAt {
                 offset: self.position.get(),
                 next_batch_bytes: 0,
-            }));
+            })));
         }
         drop(self.allowance.steps.take().await);
         let location = self
@@ -738,6 +753,10 @@ impl ReadSession {
                 );
                 member_refusal(&self.member, &error)
             })?;
+        // The location contains keys, and a revocation, a trim or an erasure may have come first.
+        if self.current_stream()?.has_hidden_records(&chunk.offsets()) {
+            return Ok(None);
+        }
         self.locations_sent += 1;
         // The caller needs the memory of its window for the chunk.
         self.window_bytes = self.window_bytes.and(Some(0));
@@ -745,7 +764,7 @@ impl ReadSession {
         let records = chunk.next_offset - self.position.get();
         self.limit.consume(records, chunk.plain_bytes);
         self.position = Offset::new(chunk.next_offset);
-        Ok(Item::Chunk(location))
+        Ok(Some(Item::Chunk(location)))
     }
 
     /// Returns the next batches of the open chunk, or `None` if no chunk is open or it is
@@ -858,17 +877,24 @@ impl ReadSession {
         self.send_bulk(ReadSource::ObjectStore, batches).await
     }
 
-    /// Works like [`Self::send`], but converts expensive batches outside the serving threads.
+    /// Works like [`Self::send`], but masks and converts batches outside the serving threads.
     async fn send_bulk(
         &mut self,
         from: ReadSource,
         mut batches: Vec<StoredBatch>,
     ) -> Result<Option<Item>, Refusal> {
         let form = self.form();
-        if form.is_expensive(&batches) {
-            let convert = move || form.convert_all(batches);
-            let converting = self.allowance.reads.run(convert);
-            batches = converting.await;
+        let mask = self
+            .current_stream()
+            .and_then(|it| Mask::new(&self.member, &it, &batches))?;
+        if mask.is_some() || form.is_expensive(&batches) {
+            let converting = self.allowance.reads.run(move || {
+                let masked = mask.map_or(Ok(()), |mask| mask.apply(&mut batches));
+                masked.map(|()| form.convert_all(batches))
+            });
+            batches = converting
+                .await
+                .map_err(|error| self.corruption_refusal(&error))?;
         }
         // The permission may have been revoked while the read waited.
         self.check_permission()?;
@@ -947,32 +973,5 @@ impl ReadSession {
     fn corruption_refusal(&self, error: &batch::Error) -> Refusal {
         tracing::error!(stream = %self.stream_id, %error, "records do not match their checksum");
         Refusal::new(Reason::Damaged, error.to_string())
-    }
-}
-
-impl ReadLimit {
-    fn allows(&self, records: u64, bytes: u64) -> bool {
-        self.is_first
-            || (self.records.is_none_or(|left| records <= left)
-                && self.bytes.is_none_or(|left| bytes <= left))
-    }
-
-    /// Returns whether the read needs more than this many further records and bytes.
-    fn continues_after(&self, records: u64, bytes: u64) -> bool {
-        self.records.is_none_or(|left| records < left) && self.bytes.is_none_or(|left| bytes < left)
-    }
-
-    fn consume(&mut self, records: u64, bytes: u64) {
-        self.is_first = false;
-        self.records = self.records.map(|left| left.saturating_sub(records));
-        self.bytes = self.bytes.map(|left| left.saturating_sub(bytes));
-    }
-
-    fn exhaust(&mut self) {
-        self.records = Some(0);
-    }
-
-    fn is_exhausted(&self) -> bool {
-        !self.is_first && (self.records == Some(0) || self.bytes == Some(0))
     }
 }

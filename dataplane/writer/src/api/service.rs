@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::TryStreamExt as _;
 use futures::stream::{self, Empty};
 use pyramid_protocol::limits::{CHECK_INTERVAL_MS_MAX, CHECK_INTERVAL_MS_MIN, WATCH_STREAMS_MAX};
 use pyramid_protocol::pb::v1::writer_server::Writer;
@@ -13,8 +14,9 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::append::Session;
+use crate::api::audit::ConnectionAudit;
 use crate::api::limits::{MessageStream, respond, until_interrupted};
-use crate::api::{attach, cursors, precheck, read, streams};
+use crate::api::{attach, cursors, erase, precheck, read, streams};
 use crate::member::permissions::Caller;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryAccount;
@@ -66,11 +68,12 @@ impl Writer for WriterService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
         let account = MemoryAccount::of(&request)?;
+        let audit = ConnectionAudit::of(&request)?;
         let precheck = precheck::append(Arc::clone(&member), caller.clone());
         let requests = MessageStream::of(&mut request, precheck)?;
         let open = member.metrics.open_calls.hold(Call::Append);
         let leadership = member.leadership().await?;
-        let session = Session::new(member, caller, account, requests, leadership);
+        let session = Session::new(member, caller, account, audit, requests, leadership);
         let responses = stream::unfold(session, |mut session| async move {
             Some((session.next_response().await?, session))
         });
@@ -83,9 +86,10 @@ impl Writer for WriterService {
     ) -> Result<Response<Self::ReadStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
         let account = MemoryAccount::of(&request)?;
+        let observe = ConnectionAudit::of(&request)?.read_observer(&request.get_ref().stream);
         let open = member.metrics.open_calls.hold(Call::Read);
         Ok(respond(
-            read::items(member, caller, account, request.into_inner()),
+            read::items(member, caller, account, request.into_inner()).inspect_ok(observe),
             open,
         ))
     }
@@ -101,8 +105,10 @@ impl Writer for WriterService {
         let account = MemoryAccount::of(&request)?;
         let held = account.reserve(Pool::Reads, streams * WATCHED_STREAM_BYTES);
         let held = held.map_err(Refusal::from)?;
+        let audit = ConnectionAudit::of(&request)?;
         let open = member.metrics.open_calls.hold(Call::Watch);
         let responses = super::watch::responses(member, caller, account, request.get_ref())?;
+        let responses = responses.inspect_ok(move |response| audit.observe_watch(response));
         Ok(respond(
             until_interrupted(responses, interrupted),
             (open, held),
@@ -115,12 +121,14 @@ impl Writer for WriterService {
     ) -> Result<Response<Self::AttachStream>, Status> {
         let (member, caller) = self.authenticate(&request)?;
         let account = MemoryAccount::of(&request)?;
+        let audit = ConnectionAudit::of(&request)?;
         let precheck = precheck::attach(Arc::clone(&member), caller.clone());
         let requests = MessageStream::of(&mut request, precheck)?;
         let open = member.metrics.open_calls.hold(Call::Attach);
         let leadership = member.ensure_leader().await?;
         Ok(respond(
-            attach::responses(member, caller, account, requests, &leadership),
+            attach::responses(member, caller, account, requests, &leadership)
+                .inspect_ok(move |response| audit.observe_attach(response)),
             open,
         ))
     }
@@ -162,6 +170,26 @@ impl Writer for WriterService {
         let (member, caller) = self.authenticate(&request)?;
         Ok(Response::new(
             streams::trim(&member, &caller, request.into_inner()).await?,
+        ))
+    }
+
+    async fn erase(
+        &self,
+        request: Request<pb::EraseRequest>,
+    ) -> Result<Response<pb::EraseResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(
+            erase::erase(&member, &caller, request.into_inner()).await?,
+        ))
+    }
+
+    async fn list_erasures(
+        &self,
+        request: Request<pb::ListErasuresRequest>,
+    ) -> Result<Response<pb::ListErasuresResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(
+            erase::list(&member, &caller, request.get_ref()).await?,
         ))
     }
 

@@ -26,6 +26,7 @@ const COMMAND_WAL_BYTES: usize = 4096;
 pub(super) const ID_ATTEMPTS_MAX: usize = 8;
 
 pub(crate) fn stream_info(
+    member: &Member,
     state: &State,
     live: &LiveIndex,
     stream: &Stream,
@@ -59,6 +60,7 @@ pub(crate) fn stream_info(
         cursor_count: stream.cursors.len() as u64,
         has_lost_cursors: stream.cursors.has_lost(),
         archived_offset: None,
+        erasure: member.shipper.erasure_progress(stream),
     }
 }
 
@@ -89,7 +91,7 @@ pub(super) fn resolve(
         let stream = state
             .stream_by_name(name)
             .ok_or_else(|| caller.stream_not_found(name.as_str()))?;
-        caller.check(right, stream, state)?;
+        caller.check(right, stream)?;
         Ok(Arc::clone(stream))
     })?;
     match stream_id {
@@ -118,7 +120,7 @@ pub(super) fn deleted_refusal(state: &State, caller: &Caller, name: &str) -> Ref
         .parse()
         .ok()
         .and_then(|name| state.stream_by_name(&name));
-    match other.filter(|other| caller.can_see(other, state)) {
+    match other.filter(|other| caller.can_see(other)) {
         Some(other) => refusals::stream_recreated(name, other.id.get()),
         None => caller.stream_not_found(name),
     }
@@ -137,11 +139,11 @@ pub(super) async fn get(
         // Any permission on a stream allows the caller to see its offsets.
         let stream = state
             .stream_by_name(&name)
-            .filter(|stream| caller.can_see(stream, state));
+            .filter(|stream| caller.can_see(stream));
         let stream = stream.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
         Ok(pb::StreamInfo {
             archived_offset: archived.and_then(|it| it.end_of(stream)).map(Offset::get),
-            ..stream_info(state, live, stream, recovery_point_ms)
+            ..stream_info(member, state, live, stream, recovery_point_ms)
         })
     })
 }
@@ -173,11 +175,11 @@ pub(super) async fn list(
                 .streams_by_name(&request.prefix, after.as_ref())
                 .take(SCAN_LEN_MAX)
             {
-                if caller.can_see(stream, state) {
+                if caller.can_see(stream) {
                     if streams.len() == limit {
                         return (None, true);
                     }
-                    streams.push(stream_info(state, live, stream, recovery_point_ms));
+                    streams.push(stream_info(member, state, live, stream, recovery_point_ms));
                 }
                 scanned += 1;
                 last = (scanned == SCAN_LEN_MAX).then(|| stream.name.clone());
@@ -265,7 +267,6 @@ pub(super) async fn remove_producers(
     let ControlOutcome::ProducersRemoved { count } = outcome else {
         return Err(unexpected_outcome(&outcome));
     };
-    tracing::info!(stream = %name, count, identity = caller.identity(), "removed producers");
     Ok(pb::RemoveProducersResponse { removed: count })
 }
 

@@ -132,7 +132,7 @@ impl WatchCall {
             };
             let is_visible = self.member.view.read(|state, _| {
                 let stream = state.stream(*stream_id);
-                stream.is_some_and(|stream| self.caller.can_see(stream, state))
+                stream.is_some_and(|stream| self.caller.can_see(stream))
             });
             if is_visible {
                 watched_streams.indexes.insert(*stream_id, index);
@@ -165,9 +165,7 @@ impl WatchCall {
         let found = self.names.iter().enumerate().filter_map(|(index, name)| {
             self.member.view.read(|state, _| {
                 let stream = state.stream_by_name(name)?;
-                self.caller
-                    .can_see(stream, state)
-                    .then_some((stream.id, index))
+                self.caller.can_see(stream).then_some((stream.id, index))
             })
         });
         found.collect()
@@ -198,7 +196,7 @@ impl WatchCall {
             let next = self.member.view.read(|state, _| {
                 let stream = state.stream_by_name(name);
                 stream
-                    .filter(|stream| self.caller.can_see(stream, state))
+                    .filter(|stream| self.caller.can_see(stream))
                     .map(|stream| Position {
                         stream_id: stream.id,
                         epoch: state.epoch(),

@@ -29,7 +29,7 @@ use crate::member::Member;
 use crate::member::attachments::reports::{
     DepartedPositions, FinalReports, Pusher, VANISHED_FOR, VanishedPod, is_failure,
 };
-use crate::member::permissions::{AccessDecision, Caller, Permission, subscription_may_read};
+use crate::member::permissions::{Caller, subscription_may_see};
 
 /// The number of listed streams per subscription, by default and at most.
 const LISTED_STREAMS: usize = 10;
@@ -454,13 +454,9 @@ impl<'a> SubscriptionLag<'a> {
     /// Returns the stream if the subscription's owner may learn about it.
     fn stream(&self, name: &str) -> Option<&'a Stream> {
         let stream = self.snapshot.state.stream_by_name(&name.parse().ok()?)?;
-        let is_readable = subscription_may_read(self.subscription, stream)
-            || self.callers.iter().any(|it| self.may_read(it, stream));
-        is_readable.then_some(&**stream)
-    }
-
-    fn may_read(&self, caller: &Caller, stream: &Stream) -> bool {
-        caller.access(Permission::Read, stream, &self.snapshot.state) == AccessDecision::Allowed
+        let is_visible = subscription_may_see(self.subscription, stream)
+            || self.callers.iter().any(|it| it.can_read(stream));
+        is_visible.then_some(&**stream)
     }
 
     fn backlog(&self, stream: &'a Stream, shard: Shard) -> Backlog<'a> {
@@ -478,7 +474,7 @@ impl<'a> SubscriptionLag<'a> {
         cursor: &str,
     ) -> Option<RememberedPosition> {
         let position = position_in(pusher.reports.get(cursor)?, stream)?;
-        self.may_read(&pusher.caller, stream).then_some(position)
+        pusher.caller.can_read(stream).then_some(position)
     }
 
     fn last_position(&self, stream: &Stream, shard: Shard) -> Option<RememberedPosition> {
@@ -526,9 +522,7 @@ pub(crate) fn last_position(
             it.streams
                 .get(&cursor_name(stream.name.as_str(), shard.to_field()))
         })
-        .filter(|(caller, _)| {
-            caller.access(Permission::Read, stream, state) == AccessDecision::Allowed
-        })
+        .filter(|(caller, _)| caller.can_read(stream))
         .and_then(|(_, report)| position_in(report, stream))
         .or(logged)?;
     let logged = logged.unwrap_or_default();

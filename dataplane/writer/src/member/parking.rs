@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_protocol::Grantee;
-use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_state::{State, Stream, namespace};
 
 use super::permissions::{AccessDecision, Caller, Permission};
@@ -18,7 +17,7 @@ use super::permissions::{AccessDecision, Caller, Permission};
 type ReaderSet = u128;
 
 /// The maximum number of identities and wildcards that may read a parking stream. With this limit,
-/// one pass over the permissions of the namespace checks all sources.
+/// one pass over the readers of a source checks it.
 const PARKING_READERS_MAX: usize = ReaderSet::BITS as usize;
 
 /// The reason why the records of a stream must not be parked.
@@ -39,13 +38,13 @@ pub(crate) enum ParkingRefusal {
     #[error("the parking stream is closed; reopen it, or choose another one")]
     TargetClosed,
     #[error(
-        "the parking stream has more than {PARKING_READERS_MAX} readers, including those of its \
-         subscriptions; remove some, or grant access to whole namespaces"
+        "the parking stream has more than {PARKING_READERS_MAX} readers; remove some, or grant \
+         access to whole namespaces"
     )]
     TooManyReaders,
     #[error(
         "the parking stream has a reader that may not read the rejected record's stream; remove \
-         it from the parking stream and its subscriptions, or allow it to read both"
+         it from the parking stream, or allow it to read both"
     )]
     ExtraReader,
 }
@@ -59,8 +58,7 @@ pub(crate) fn refusals(
     sources: &[Option<&Stream>],
 ) -> Vec<Option<ParkingRefusal>> {
     let found = ParkingTarget::find(state, caller, target);
-    // For each source, the target's readers that are not yet known to be allowed to read it.
-    let extra_readers = sources.iter().map(|source| {
+    let check = |source: Option<&Stream>| {
         let source = source.ok_or(ParkingRefusal::SourceNotFound)?;
         if namespace(source.name.as_str()) != namespace(target) {
             return Err(ParkingRefusal::OtherNamespace);
@@ -71,33 +69,17 @@ pub(crate) fn refusals(
         if !uid.is_empty() && *uid != found.stream.object.namespace_uid {
             return Err(ParkingRefusal::OtherNamespace);
         }
-        if source.closed && found.readers != 0 {
+        let covered = if source.closed {
+            0
+        } else {
+            found.covered_by(&source.permissions.readers)
+        };
+        if covered != found.readers {
             return Err(ParkingRefusal::ExtraReader);
         }
-        Ok((
-            source,
-            found.readers & !found.covered_by(&source.permissions.readers),
-        ))
-    });
-    let mut extra_readers: Vec<_> = extra_readers.collect();
-    if let Ok(found) = &found {
-        for subscription in state.subscriptions_beside(target) {
-            let covered = found.covered_by(&subscription.service_accounts);
-            if covered == 0 {
-                continue;
-            }
-            for (source, extra) in extra_readers.iter_mut().flatten() {
-                if *extra & covered != 0 && has_stream(subscription, source) {
-                    *extra &= !covered;
-                }
-            }
-        }
-    }
-    let refusals = extra_readers.into_iter().map(|checked| match checked {
-        Ok((_, extra)) => (extra != 0).then_some(ParkingRefusal::ExtraReader),
-        Err(refusal) => Some(refusal),
-    });
-    refusals.collect()
+        Ok(())
+    };
+    sources.iter().map(|source| check(*source).err()).collect()
 }
 
 /// An open stream to which the caller may append.
@@ -116,21 +98,14 @@ impl<'a> ParkingTarget<'a> {
             .ok()
             .and_then(|name| state.stream_by_name(&name));
         let stream = stream
-            .filter(|it| caller.access(Permission::Append, it, state) == AccessDecision::Allowed)
+            .filter(|it| caller.access(Permission::Append, it) == AccessDecision::Allowed)
             .ok_or(ParkingRefusal::TargetNotFound)?;
         if stream.closed {
             return Err(ParkingRefusal::TargetClosed);
         }
-        let subscriptions = state
-            .subscriptions_beside(name)
-            .filter(|it| has_stream(it, stream));
-        let subscribers = subscriptions.flat_map(|it| &it.service_accounts);
-        let mut readers = BTreeSet::new();
-        for reader in stream.permissions.readers.iter().chain(subscribers) {
-            readers.insert(reader);
-            if readers.len() > PARKING_READERS_MAX {
-                return Err(ParkingRefusal::TooManyReaders);
-            }
+        let readers: BTreeSet<_> = stream.permissions.readers.iter().collect();
+        if readers.len() > PARKING_READERS_MAX {
+            return Err(ParkingRefusal::TooManyReaders);
         }
         let mut target = Self {
             stream,
@@ -159,13 +134,6 @@ impl<'a> ParkingTarget<'a> {
             .filter_map(|grantee| self.by_grantee.get(grantee));
         covered.fold(0, |all, readers| all | readers)
     }
-}
-
-fn has_stream(subscription: &Subscription, stream: &Stream) -> bool {
-    subscription
-        .streams
-        .binary_search_by(|name| name.as_str().cmp(stream.name.as_str()))
-        .is_ok()
 }
 
 #[cfg(test)]
@@ -213,7 +181,7 @@ mod tests {
             service_accounts: texts(accounts),
             ..Default::default()
         };
-        let subscription = Some(Subscription {
+        let subscription = Some(stored::Subscription {
             object: object(1),
             ..put.content()
         });
@@ -250,45 +218,19 @@ mod tests {
         refusals(&log.state, caller, target, &[source])[0]
     }
 
-    /// Every way to grant each of two entries on the target is combined with every way to grant two
-    /// on the source. The result must agree with the permission check of a read.
+    /// Every two readers of the target are combined with every two of the source. The result must
+    /// agree with the permission check of a read.
     #[test]
     fn parking_is_allowed_only_if_no_identity_gains_access() {
         let grantees = [X, Y, ALL_OF_A, ALL_OF_B];
         let identities = [X, Y, "spiffe://td/ns/a/sa/z", "spiffe://td/ns/b/sa/x"];
-        // A grantee is a reader, or has a subscription in this namespace.
-        let ways = [None, Some("a"), Some("a-b")];
-        let grants: Vec<_> = grantees
-            .iter()
-            .flat_map(|it| ways.map(|way| (*it, way)))
+        let pairs: Vec<_> = grantees
+            .into_iter()
+            .flat_map(|first| grantees.map(|second| [first, second]))
             .collect();
-        let pairs: Vec<_> = (0..grants.len())
-            .flat_map(|first| (first..grants.len()).map(move |second| (first, second)))
-            .map(|(first, second)| [grants[first], grants[second]])
-            .collect();
-        let direct = |pair: &[(&'static str, Option<&str>)]| -> Vec<&str> {
-            pair.iter()
-                .filter(|(_, way)| way.is_none())
-                .map(|(grantee, _)| *grantee)
-                .collect()
-        };
         let mut allowed = 0;
         for (of_source, of_target) in pairs.iter().flat_map(|a| pairs.iter().map(move |b| (a, b))) {
-            let mut log = with_readers(&direct(of_source), &direct(of_target));
-            let all = of_source
-                .iter()
-                .chain(of_target)
-                .zip(["a/in", "a/in", "a/out", "a/out"]);
-            for (number, ((grantee, way), stream)) in all.enumerate() {
-                if let Some(namespace) = way {
-                    subscribe(
-                        &mut log,
-                        &format!("{namespace}/{number}"),
-                        stream,
-                        &[grantee],
-                    );
-                }
-            }
+            let log = with_readers(of_source, of_target);
             let reads = |identity: &str, stream: &str| {
                 let identity = identity.parse().unwrap();
                 let caller = Caller::Authenticated {
@@ -296,7 +238,7 @@ mod tests {
                     namespace_uid: None,
                 };
                 let stream = log.state.stream_by_name(&stream.parse().unwrap()).unwrap();
-                caller.access(Permission::Read, stream, &log.state) == AccessDecision::Allowed
+                caller.can_read(stream)
             };
             let leaks = identities
                 .iter()
@@ -340,7 +282,7 @@ mod tests {
             [
                 None,
                 extra,
-                None,
+                extra,
                 Some(OtherNamespace),
                 extra,
                 Some(SourceNotFound)
@@ -350,21 +292,19 @@ mod tests {
 
     #[test]
     fn streams_without_a_namespace_share_one() {
-        let mut log = TestLog::bootstrapped();
-        add_stream(&mut log, "in", 1, &[], &[]);
-        add_stream(&mut log, "out", 2, &[PUSHER], &[]);
-        let check = |log: &TestLog| {
+        for (reader, expected) in [(X, None), (Y, Some(ExtraReader))] {
+            let mut log = TestLog::bootstrapped();
+            add_stream(&mut log, "in", 1, &[], &[X]);
+            add_stream(&mut log, "out", 2, &[PUSHER], &[reader]);
             let source = log
                 .state
                 .stream_by_name(&"in".parse().unwrap())
                 .map(|it| &**it);
-            refusals(&log.state, &pusher(), "out", &[source])[0]
-        };
-        subscribe(&mut log, "s", "out", &[X]);
-        subscribe(&mut log, "a/s", "in", &[X]);
-        assert_eq!(check(&log), Some(ExtraReader));
-        subscribe(&mut log, "t", "in", &[X]);
-        assert_eq!(check(&log), None);
+            assert_eq!(
+                refusals(&log.state, &pusher(), "out", &[source]),
+                [expected]
+            );
+        }
     }
 
     #[test]
@@ -407,9 +347,9 @@ mod tests {
         let but_last = with_readers(&readers[..PARKING_READERS_MAX - 1], &readers);
         assert_eq!(check(&but_last, &pusher(), "a/out"), Some(ExtraReader));
         let mut log = with_readers(&[ALL_OF_A], &readers);
-        subscribe(&mut log, "a/s", "a/out", &readers[..1]);
+        subscribe(&mut log, "a/s", "a/out", &[Y]);
         assert_eq!(check(&log, &pusher(), "a/out"), None);
-        subscribe(&mut log, "a/t", "a/out", &[Y]);
+        let log = with_readers(&[ALL_OF_A], &[readers, vec![Y]].concat());
         assert_eq!(check(&log, &pusher(), "a/out"), Some(TooManyReaders));
     }
 }

@@ -1,4 +1,4 @@
-//! Authorization. Every decision is a pure function of the caller and the [`State`].
+//! Authorization. Every decision is a pure function of the caller and one stream or subscription.
 //!
 //! Permissions are part of the replicated state. Only the leader serves, and it applies a change
 //! before acknowledging it. Streaming calls recheck their permission when
@@ -17,7 +17,7 @@ use pyramid_protocol::pb::stored::v1::{ObjectRef, Subscription};
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Grantee, OperatorTerm, SpiffeId};
 use pyramid_runtime::net::Peer;
-use pyramid_state::{State, Stream, Tenant};
+use pyramid_state::{Stream, Tenant};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
@@ -44,10 +44,9 @@ pub enum Caller {
 pub enum Permission {
     /// Allows appending, with or without a producer.
     Append,
-    /// Allows reading records. A subscription grants this for streams in its own namespace; streams
-    /// in other namespaces must list the reader.
+    /// Allows reading records, also for a subscription, and conditions on their keys.
     Read,
-    /// Allows trimming and sealing.
+    /// Allows trimming, erasing and sealing.
     Manage,
 }
 
@@ -111,10 +110,10 @@ impl Caller {
 
     /// Checks one permission on a stream.
     #[must_use]
-    pub fn access(&self, permission: Permission, stream: &Stream, state: &State) -> AccessDecision {
-        if self.has_permission(permission, stream, state) {
+    pub fn access(&self, permission: Permission, stream: &Stream) -> AccessDecision {
+        if self.has_permission(permission, stream) {
             AccessDecision::Allowed
-        } else if self.can_see(stream, state) {
+        } else if self.can_see(stream) {
             AccessDecision::Denied
         } else {
             AccessDecision::Hidden
@@ -123,13 +122,19 @@ impl Caller {
 
     /// Returns whether the caller has any permission on the stream.
     #[must_use]
-    pub fn can_see(&self, stream: &Stream, state: &State) -> bool {
+    pub fn can_see(&self, stream: &Stream) -> bool {
         PERMISSIONS
             .into_iter()
-            .any(|permission| self.has_permission(permission, stream, state))
+            .any(|permission| self.has_permission(permission, stream))
     }
 
-    /// Returns whether the caller may attach to the subscription.
+    /// Returns whether the caller is one of the stream's readers.
+    #[must_use]
+    pub fn can_read(&self, stream: &Stream) -> bool {
+        self.has_permission(Permission::Read, stream)
+    }
+
+    /// Returns whether the caller may attach to the subscription. That grants nothing on its streams.
     #[must_use]
     pub fn can_attach(&self, subscription: &Subscription) -> bool {
         match self {
@@ -173,7 +178,7 @@ impl Caller {
         }
     }
 
-    fn has_permission(&self, permission: Permission, stream: &Stream, state: &State) -> bool {
+    fn has_permission(&self, permission: Permission, stream: &Stream) -> bool {
         let identity = match self {
             Self::Local => return true,
             Self::Authenticated { identity, .. } => identity,
@@ -186,10 +191,7 @@ impl Caller {
         let is_in = |list: &[String]| list.iter().any(|text| Grantee::covers(text, identity));
         match permission {
             Permission::Append => is_in(&stream.permissions.appenders),
-            Permission::Read => {
-                is_in(&stream.permissions.readers)
-                    || state.subscription_allows_read(identity, &stream.name)
-            }
+            Permission::Read => is_in(&stream.permissions.readers),
             Permission::Manage => is_in(&stream.permissions.managers),
         }
     }
@@ -224,13 +226,8 @@ impl Caller {
     /// # Errors
     ///
     /// Returns the refusal for the client if the permission is missing.
-    pub fn check(
-        &self,
-        permission: Permission,
-        stream: &Stream,
-        state: &State,
-    ) -> Result<(), Refusal> {
-        match self.access(permission, stream, state) {
+    pub fn check(&self, permission: Permission, stream: &Stream) -> Result<(), Refusal> {
+        match self.access(permission, stream) {
             AccessDecision::Allowed => Ok(()),
             AccessDecision::Denied => {
                 let identity = self.identity();
@@ -244,10 +241,10 @@ impl Caller {
     }
 }
 
-/// Returns whether an identity that may attach to the subscription may read the stream, so that the
-/// subscription's owner may see its offsets. Only an administrator can declare a subscription
-/// without a namespace.
-pub(crate) fn subscription_may_read(subscription: &Subscription, stream: &Stream) -> bool {
+/// Returns whether the subscription's owner may see the stream's offsets: it owns the stream too, or
+/// one of the subscription's identities may read it. Only an administrator can declare a
+/// subscription without a namespace.
+pub(crate) fn subscription_may_see(subscription: &Subscription, stream: &Stream) -> bool {
     let Some((namespace, _)) = subscription.name.split_once('/') else {
         return true;
     };
@@ -343,6 +340,7 @@ mod tests {
     use pyramid_protocol::pb::stored::v1 as stored;
     use pyramid_protocol::pb::stored::v1::StreamPermissions;
     use pyramid_protocol::pb::stored::v1::command::Command;
+    use pyramid_state::State;
     use pyramid_state::entry::{Entry, Stamp};
     use tonic::Code;
 
@@ -478,7 +476,7 @@ mod tests {
     /// Returns the caller's append, read and manage access to a stream.
     fn access(caller: &Caller, state: &State, stream: &str) -> [AccessDecision; 3] {
         let stream = state.stream_by_name(&stream.parse().unwrap()).unwrap();
-        PERMISSIONS.map(|permission| caller.access(permission, stream, state))
+        PERMISSIONS.map(|permission| caller.access(permission, stream))
     }
 
     #[test]
@@ -545,8 +543,8 @@ mod tests {
     }
 
     #[test]
-    fn subscription_grants_read_on_its_streams() {
-        use AccessDecision::{Allowed, Denied, Hidden};
+    fn subscription_grants_nothing_on_its_streams() {
+        use AccessDecision::Hidden;
 
         let other = "spiffe://td/ns/a/sa/other";
         let subscriptions = vec![
@@ -556,7 +554,7 @@ mod tests {
         let state = state(StreamPermissions::default(), subscriptions);
         assert_eq!(
             access(&authenticated(WEB_IDENTITY), &state, "a"),
-            [Denied, Allowed, Denied]
+            [Hidden; 3]
         );
         assert_eq!(
             access(&authenticated(WEB_IDENTITY), &state, "b"),
@@ -588,6 +586,7 @@ mod tests {
         let every = || vec!["spiffe://td/ns/a/sa/*".to_owned()];
         let permissions = StreamPermissions {
             appenders: every(),
+            readers: every(),
             ..Default::default()
         };
         let subscriptions = vec![subscription("s", &["b"], &["spiffe://td/ns/a/sa/*"])];
@@ -597,12 +596,12 @@ mod tests {
         for inside in [WEB_IDENTITY, "spiffe://td/ns/a/sa/other"] {
             assert_eq!(
                 access(&authenticated(inside), &state, "a"),
-                [Allowed, Denied, Denied],
+                [Allowed, Allowed, Denied],
                 "{inside}"
             );
             assert_eq!(
                 access(&authenticated(inside), &state, "b"),
-                [Denied, Allowed, Denied],
+                [Hidden; 3],
                 "{inside}"
             );
             assert!(can_attach(inside), "{inside}");
@@ -691,7 +690,7 @@ mod tests {
             let mut subscription = Subscription::clone(state.subscription("a/s").unwrap());
             subscription.name = name.into();
             subscription.object = Some(object(declared));
-            let access = PERMISSIONS.map(|permission| caller.access(permission, &stream, &state));
+            let access = PERMISSIONS.map(|permission| caller.access(permission, &stream));
             assert!(access.iter().all(|one| *one == access[0]), "{access:?}");
             assert_eq!(
                 caller.can_attach(&subscription),
@@ -726,13 +725,13 @@ mod tests {
         let state = state(permissions, vec![]);
         let a = state.stream_by_name(&"a".parse().unwrap()).unwrap();
         let denied = authenticated(WEB_IDENTITY)
-            .check(Permission::Append, a, &state)
+            .check(Permission::Append, a)
             .unwrap_err();
         let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"";
         assert_eq!(denied, Refusal::new(Reason::Denied, text));
         let b = state.stream_by_name(&"b".parse().unwrap()).unwrap();
         let hidden = authenticated(WEB_IDENTITY)
-            .check(Permission::Append, b, &state)
+            .check(Permission::Append, b)
             .unwrap_err();
         assert_eq!(hidden, authenticated(WEB_IDENTITY).stream_not_found("b"));
         assert!(
@@ -741,7 +740,7 @@ mod tests {
                 .contains("or spiffe://td/ns/a/sa/web has no permission on it")
         );
         assert_eq!(
-            authenticated(WEB_IDENTITY).check(Permission::Read, a, &state),
+            authenticated(WEB_IDENTITY).check(Permission::Read, a),
             Ok(())
         );
     }

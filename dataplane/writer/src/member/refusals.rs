@@ -360,6 +360,11 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             "the cursor does not exist; give a value to create it",
         ),
         ControlRefusal::TooManyCursors => cursor_refusal(CursorRefusal::TooMany),
+        ControlRefusal::TooManyErasures => Refusal::new(
+            Reason::ResourceExhausted,
+            "the stream has too many pending erasures; wait until some are complete, and put \
+             several keys into one request",
+        ),
         ControlRefusal::FeatureLevelDowngrade { level } => Refusal::new(
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),

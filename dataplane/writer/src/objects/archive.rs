@@ -34,7 +34,9 @@ use std::ops::Range;
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::stored::v1::{ArchiveIndex, ArchivedEntry, ArchivedStream, CursorMove};
+use pyramid_protocol::pb::stored::v1::{
+    ArchiveIndex, ArchivedEntry, ArchivedStream, CursorMove, Erase,
+};
 use pyramid_protocol::{LogId, Offset, StoredBatch, StoredRecords, StreamId};
 use pyramid_runtime::Threads;
 use pyramid_state::entry::{self, BATCH_HEADER_LEN, Entry, EntryKind, OP_LEN, Op};
@@ -434,6 +436,20 @@ impl Archive {
             };
             let id = StreamId::new(create.stream_id).filter(|_| it.outcomes == [true])?;
             Some((id, create.name.as_str()))
+        })
+    }
+
+    /// Returns the erasures that have taken effect, each with its log index.
+    pub(crate) fn erasures(&self) -> impl Iterator<Item = (u64, &Erase)> {
+        self.entries.iter().filter_map(|it| {
+            let Entry::Control {
+                command: Command::Erase(erase),
+                ..
+            } = &it.entry
+            else {
+                return None;
+            };
+            (it.outcomes == [true]).then_some((it.id.index, erase))
         })
     }
 

@@ -53,6 +53,7 @@ use tokio_util::task::TaskTracker;
 use crate::log::appender::AppenderFailure;
 use crate::metrics::Metrics;
 use crate::objects::archive::offsets::NextOffsets;
+use crate::objects::archive::window::HEARTBEAT_INTERVAL;
 use crate::objects::archive::{self, ArchiveBuilder, EntryDigest};
 use crate::objects::archive::{log_listing, window};
 use crate::objects::context::archive_progress::Positions;
@@ -66,9 +67,6 @@ use crate::objects::store::retry::{LogLimiter, retry_delay};
 
 /// How often the archiver checks for work.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The time without an archive object after which the leader logs a heartbeat.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(240);
 
 /// The backoff between failed rounds.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));

@@ -6,6 +6,7 @@
 
 pub(super) mod archive_progress;
 pub(super) mod chunk_memory;
+pub(super) mod erasure_status;
 pub mod error;
 pub mod handle;
 pub(super) mod period;

@@ -7,6 +7,7 @@
 //! | [`archiver`] | uploads the log every few seconds, or a heartbeat every few minutes |
 //! | [`shipper`] | seals streams into chunks, and uploads them |
 //! | [`compactor`] | merges small chunks, and stores index pages |
+//! | [`eraser`] | rewrites the chunks with erased records, and deletes their other copies |
 //! | [`rotation`] | gives the streams new keys after a KEK was added |
 //! | [`pruner`] | deletes the snapshots and archive objects from before the recovery window |
 //! | [`cleaner`] | applies retention, and deletes what is no longer referenced |
@@ -30,6 +31,7 @@ use crate::objects::cleanup::cleaner::{self, ObjectDeleter};
 use crate::objects::cleanup::pruner;
 use crate::objects::context::handle::ShipperHandle;
 use crate::objects::context::period::LeaderPeriod;
+use crate::objects::eraser;
 use crate::objects::keys::rotation;
 use crate::task::Task;
 
@@ -85,7 +87,10 @@ fn spawn(
                 running.spawn(archiver::run(handle, period, Arc::clone(metrics)))
             }
             Task::Shipper => running.spawn(shipper::run(uploader, deleter)),
-            Task::Compactor => running.spawn(compactor::run(uploader)),
+            Task::Compactor => {
+                running.spawn(eraser::run(Arc::clone(&uploader), deleter));
+                running.spawn(compactor::run(uploader))
+            }
             Task::KeyRotation => running.spawn(rotation::run(handle)),
             Task::Cleaner => running.spawn(cleaner::run(handle, deleter)),
             Task::Checkpointer => running.spawn(pruner::run(handle, period)),

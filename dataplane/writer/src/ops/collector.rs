@@ -259,6 +259,7 @@ fn write_deletions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Res
             ("retention", it.retention),
             ("garbage", it.garbage),
             ("stream", it.streams),
+            ("erasure", it.erasures),
             ("orphan", it.orphans),
             ("archive", u64::from(it.archive)),
             ("key", u64::from(it.key)),
@@ -269,7 +270,8 @@ fn write_deletions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Res
         "deletions_overdue",
         None,
         "Number of deletions that are later than promised, by kind: retention, garbage, stream, \
-         orphan, archive, key or abandoned; reported by the leader only. Labels: kind. Stable",
+         erasure, orphan, archive, key or abandoned; reported by the leader only. Labels: kind. \
+         Stable",
         kinds.map(|(kind, count)| ([("kind", kind)], count)),
     )
 }

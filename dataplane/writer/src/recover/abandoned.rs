@@ -313,7 +313,7 @@ impl<'a> AbandonedSearch<'a> {
 }
 
 /// Returns whether the store has failed, and not only refused to read an object.
-fn is_outage(error: &Error) -> bool {
+pub(super) fn is_outage(error: &Error) -> bool {
     error.is_store_failure() && !matches!(error, Error::Store(object_store::Error::Refused { .. }))
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_state::DIGEST_LEN;
+use pyramid_storage::chunk::DIGEST_UNKNOWN;
 
 pub(super) type Digest = [u8; DIGEST_LEN];
 
@@ -106,8 +107,10 @@ impl ChainPaths {
     fn next(&self, end: &ChainEnd) -> Option<&(PathScore, ChainLink)> {
         self.links.range(end.next..).find_map(|(_, here)| {
             let followers = here.iter().filter(|(_, link)| self.may_follow(end, link));
-            // A merged chunk wins, because some of its sources may be deleted.
-            followers.max_by_key(|(score, link)| (*score, link.chunk.next_offset))
+            // A merged chunk wins, because some of its sources may be deleted. A chunk with erasures
+            // has a higher generation than its original.
+            followers
+                .max_by_key(|(score, link)| (*score, link.chunk.next_offset, link.chunk.generation))
         })
     }
 
@@ -120,7 +123,7 @@ impl ChainPaths {
             ..
         } = link.chunk;
         let follows = if base_offset == end.next {
-            link.before == end.digest
+            link.before == end.digest || link.before == DIGEST_UNKNOWN
         } else {
             // The predecessor must be lost. If it exists, both chunks belong to another history.
             !self.ends.contains(&(base_offset, link.before))
@@ -207,6 +210,25 @@ mod tests {
         let chosen = follow(START, found.to_vec());
         let bases: Vec<u64> = chosen.iter().map(|link| link.chunk.base_offset).collect();
         assert_eq!(bases, [0, 10, 20]);
+    }
+
+    #[test]
+    fn chunk_with_erasures_displaces_its_original() {
+        let mut erased = link(0, 0, 1);
+        erased.chunk.generation = 1;
+        erased.chunk.intent = 50;
+        let found = [link(0, 0, 1), erased, link(10, 1, 2)];
+        assert_chosen(&found, &found[1..]);
+    }
+
+    #[test]
+    fn trimmed_chunk_with_erasures_follows_a_leftover() {
+        let found = [
+            link(0, 0, 1),
+            link(10, DIGEST_UNKNOWN[0], 2),
+            link(20, 2, 3),
+        ];
+        assert_chosen(&found, &found);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use pyramid_storage::ObjectKey;
 
 use super::archived::{self, ArchivedChunk, ChunkId};
 use super::audit::{self, CheckedChunks, LostObject};
+use super::erasures;
 use super::limit::Limit;
 use super::listing::BucketListing;
 use super::replay::{self, RecoveredLog};
@@ -49,6 +50,16 @@ pub(super) async fn choose(
     entropy: &dyn Entropy,
 ) -> Result<(RecoveredLog, RecoveryReport), Error> {
     let newest = replay.state().clone();
+    let mut has_unread_log = report.has_unread_log();
+    // A snapshot after a gap has the erasures in that gap, unless it is from a copy of the volume.
+    let is_forked = |it: &Loss| it.is_mismatch() || matches!(it, Loss::OtherHistory { .. });
+    let mut after_gap = None;
+    if has_unread_log && !report.losses.iter().any(is_forked) {
+        let from = (newest.epoch(), newest.next_index());
+        after_gap = Box::pin(replay::newest_readable(scanner, listing, from))
+            .await?
+            .map(Box::new);
+    }
     let mut limit = Limit::NONE;
     // The log time from which changes are left out because objects are missing.
     let mut missing_from_ms = (!report.tail.is_empty()).then(|| newest.time_ms());
@@ -76,8 +87,12 @@ pub(super) async fn choose(
         missing_from_ms = (!is_reached).then(|| replay.state().time_ms());
     } else {
         audit::look_beyond(scanner, listing, &replay, only, &mut report).await?;
+        has_unread_log |= report.has_unread_log();
     }
     let (checked, found) = loop {
+        // This comes first, so that a chunk with erasures can replace its lost original.
+        let later = std::iter::once(&newest).chain(after_gap.as_deref());
+        report.erased_streams = erasures::adopt(replay.state_mut(), later);
         let checked = audit::check_chunks(scanner, listing, &replay, only, entropy).await?;
         let found = archived::find(
             scanner,
@@ -106,6 +121,11 @@ pub(super) async fn choose(
     report.describe(replay.state());
     add_missing(checked, found, &mut replay, &mut report);
     add_left_out(replay.state(), &newest, &mut report);
+    if has_unread_log {
+        let cause = "a missing or unusable part of the log";
+        let warning = UndoneChange::later_erasures(None, cause);
+        report.warnings.push(warning);
+    }
     let goal_ms = report.newest_ms.min(until_ms.unwrap_or(u64::MAX));
     let span_ms = missing_from_ms.map_or(0, |from_ms| goal_ms.saturating_sub(from_ms));
     let span_ms_max = LEFT_OUT_MS_MAX + replay.interval_ms;
@@ -300,7 +320,8 @@ fn add_left_out(state: &State, newest: &State, report: &mut RecoveryReport) {
             from: it.first,
         });
         report.tail.extend(left_out);
-        report.warnings = undone_changes(state, newest);
+        report.warnings.extend(undone_changes(state, newest));
+        report.warnings.extend(erasures::forgotten(state, newest));
     }
 }
 

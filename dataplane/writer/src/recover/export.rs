@@ -9,8 +9,10 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Batch, Offset};
 use pyramid_state::Stream;
 use pyramid_state::live_index::LiveBatch;
+use pyramid_storage::StreamKey;
 use pyramid_storage::chunk::{ChunkReader, StartPosition, is_placeholder};
 
+use super::erasures::{masking, rules_of};
 use super::report::Loss;
 use super::salvage::{SalvageSearch, StreamHints, read_error, to_plain, visit_within};
 use super::scan::ArchiveReader;
@@ -67,11 +69,16 @@ impl Recovery {
             base: Some(state),
             until_ms,
         };
+        let newest = Box::pin(self.scanner.newest_snapshot(epoch, state.next_index()));
+        let erased = newest
+            .await?
+            .and_then(|it| Some(rules_of(it.stream(stream.id)?)));
         let hints = StreamHints {
+            erased: erased.unwrap_or_default(),
             keys: self.scanner.chunks.stream_key(stream).into_iter().collect(),
             end: Some((state.next_index(), stream.next)),
         };
-        let plan = search.plan(objects, hints).await?;
+        let plan = self.after_gap.insert(search.plan(objects, hints).await?);
         // A later snapshot shows that the end of the archive is missing too.
         if archive_end >= Some(listing.snapshots.last().map_or(0, |(it, _)| it.index)) {
             report.losses.retain(|it| {
@@ -93,13 +100,13 @@ impl Recovery {
                 stream: name.to_owned(),
             });
         }
-        self.after_gap = Some(plan);
         Ok(())
     }
 
     /// Passes the retained batches of a stream to `visit`, in order; see [`Self::open_stream`]. With
     /// [`allow_loss`](super::Options::allow_loss), the offsets that the report calls missing are
-    /// skipped. Accepted losses are always skipped, and those of other streams do not matter.
+    /// skipped. Accepted losses are always skipped, and those of other streams do not matter. Erased
+    /// records are placeholders, unless the report warns.
     ///
     /// # Errors
     ///
@@ -107,7 +114,7 @@ impl Recovery {
     pub async fn export<E: From<Error>>(
         &self,
         name: &str,
-        mut visit: impl FnMut(&Batch) -> Result<(), E>,
+        visit: impl FnMut(&Batch) -> Result<(), E>,
     ) -> Result<(), E> {
         let report = self.report();
         let replay = &self.survey.replay;
@@ -120,6 +127,13 @@ impl Recovery {
         let stream = stream.ok_or_else(|| Error::NoStream {
             name: name.to_owned(),
         })?;
+        let key = self.scanner.chunks.stream_key(stream);
+        let key = key.map_err(|error| Error::Changed(error.to_string()))?;
+        let mut rules = rules_of(stream);
+        if let Some(plan) = &self.after_gap {
+            rules.add(&plan.erased);
+        }
+        let mut visit = masking(&rules, Some(&key), visit);
         let retained = stream.first..stream.next;
         let mut visit_retained = |batch: &Batch| visit_within(batch, &retained, &mut visit);
         for section in sections(stream, 0..u64::MAX) {
@@ -127,7 +141,7 @@ impl Recovery {
                 .chunks_of(stream, &section)
                 .await
                 .map_err(Error::from)?;
-            self.read_chunks(stream, chunks, &mut visit_retained)
+            self.read_chunks(stream, &key, chunks, &mut visit_retained)
                 .await?;
         }
         let live = replay.live().batches(stream.id, stream.shipped);
@@ -167,14 +181,12 @@ impl Recovery {
     async fn read_chunks<E: From<Error>>(
         &self,
         stream: &Stream,
+        key: &StreamKey,
         chunks: Vec<ChunkRef>,
         visit: &mut impl FnMut(&Batch) -> Result<(), E>,
     ) -> Result<(), E> {
         let store = &self.scanner.chunks;
         let replay = &self.survey.replay;
-        let key = store
-            .stream_key(stream)
-            .map_err(|error| Error::Changed(error.to_string()))?;
         let mut readers = chunks.into_iter().map(|chunk| {
             let is_stored = !is_placeholder(&chunk)
                 && !replay
@@ -185,7 +197,7 @@ impl Recovery {
             let objects = Arc::clone(&store.store);
             let names = &store.names;
             let reader = is_stored.then(|| {
-                ChunkReader::stored(objects, names, stream.id, chunk, &key, start, store.threads)
+                ChunkReader::stored(objects, names, stream.id, chunk, key, start, store.threads)
             });
             (id, reader)
         });

@@ -19,12 +19,14 @@ use pyramid_storage::chunk;
 use pyramid_storage::key_object::OpenError;
 
 use super::chain::{self, ChainEnd, ChainLink};
+use super::erasures;
 use super::history::History;
 use super::listing::BucketListing;
 use super::replay::{self, RecoveredLog};
-use super::report::{Loss, RecoveryReport, SkippedObject};
+use super::report::{Loss, RecoveryReport, SkippedObject, UndoneChange};
 use super::scan::{BucketScanner, FoundKey, GETS_MAX, RejectedChunk, StreamObjects};
 use super::types::{Error, RecoveryPhase};
+use crate::objects::archive::log_listing::START;
 
 /// A stream as its objects show it.
 struct FoundStream {
@@ -89,7 +91,7 @@ pub(super) async fn run(
         streams: found.iter().map(|it| it.stream.clone()).collect(),
         ..State::default().to_image()
     };
-    let state = State::from_image(image).map_err(Error::Image)?;
+    let mut state = State::from_image(image).map_err(Error::Image)?;
     report.describe(&state);
     let mut found: BTreeMap<u64, _> = found.into_iter().map(|it| (it.stream.id, it)).collect();
     for described in &mut report.streams {
@@ -126,6 +128,15 @@ pub(super) async fn run(
             report.losses.push(loss);
         }
     }
+    match Box::pin(replay::newest_readable(scanner, listing, START)).await {
+        Ok(newest) => report.erased_streams = erasures::adopt(&mut state, newest.as_ref()),
+        Err(error) if error.is_store_failure() => return Err(error),
+        // The last resort must work with a log that this version cannot read.
+        Err(_) => {}
+    }
+    report
+        .warnings
+        .push(UndoneChange::erasures(None, "--from-chunks", "all of them"));
     Ok((RecoveredLog::of(state), report))
 }
 
@@ -244,8 +255,17 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
         end = ChainEnd::of(&link);
         chunks.push(link.chunk);
     }
+    // Only a stream with erasures accepts a chunk with erasures for a gap or a lost page.
+    let may_have_erasures = chunks
+        .iter()
+        .any(|it| it.generation > 0 || chunk::is_placeholder(it));
     let settings = object.settings.unwrap_or_default();
     stored::Stream {
+        erasures: may_have_erasures.then(|| stored::Erasures {
+            enforced: Some(stored::ErasureRules::default()),
+            requested: Some(stored::ErasureRules::default()),
+            ..stored::Erasures::default()
+        }),
         // Chunks do not show which producer wrote them, or with which cursor.
         has_forgotten_producers: true,
         has_lost_cursors: true,

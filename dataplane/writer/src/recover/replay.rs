@@ -25,7 +25,7 @@ use super::archived::{ArchivedChunk, ChunkId};
 use super::limit::Limit;
 use super::listing::BucketListing;
 use super::planted;
-use super::report::{Loss, RecoveryReport, SkippedObject};
+use super::report::{Loss, RecoveryReport, SkippedObject, UndoneChange};
 use super::scan::{ArchiveReader, BucketScanner, ReadArchive};
 use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::log_listing::{self, Directory, LogPosition};
@@ -197,6 +197,25 @@ pub(super) async fn earliest_ms(
         replay.extend(scanner, listing, &limit).await?;
         if replay.is_complete() {
             return Ok(Some(replay.state().time_ms()));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the State that the newest readable start from the position `from` on leads to. It may be
+/// incomplete, and is only fit to show erasures. Returns `None` if two histories meet there.
+pub(super) async fn newest_readable(
+    scanner: &BucketScanner,
+    listing: &mut BucketListing,
+    from: LogPosition,
+) -> Result<Option<State>, Error> {
+    let mut starts = listing.starts();
+    starts.retain(|start| start.map_or(log_listing::START, |(it, _)| (it.epoch, it.index)) >= from);
+    while let Some(snapshot) = starts.pop() {
+        if let Some(state) = scanner.start_state(snapshot).await? {
+            let mut log = RecoveredLog::of(state);
+            let rest = log.extend(scanner, listing, &Limit::NONE).await?;
+            return Ok(rest.conflicting.is_empty().then_some(log.replay.state));
         }
     }
     Ok(None)
@@ -555,6 +574,7 @@ impl RecoveredLog {
             newest_ms,
             unconfirmed_index,
             unreadable,
+            may_have_erasures,
         } = inspect(scanner, &unreached).await?;
         report.newest_ms = report.newest_ms.max(newest_ms);
         let has_later_epoch = listing.epoch_max() > epoch;
@@ -566,6 +586,12 @@ impl RecoveredLog {
             && !has_later_snapshot
             && !has_later_epoch
             && (unconfirmed_index <= next || has_arrived(scanner, listing, (epoch, next)).await?);
+        // The upload may have finished after all, so that a later erasure was acknowledged.
+        if is_unfinished && may_have_erasures {
+            report
+                .warnings
+                .push(UndoneChange::later_erasures(None, "an unfinished upload"));
+        }
         // Nothing shows how far such an object reaches, and it may need a newer key file.
         report.losses.extend(unreadable.map(Loss::Unusable));
         // A newer epoch has readers and producers that this history does not know, however short it is.
@@ -660,6 +686,8 @@ struct ArchiveSummary {
     unconfirmed_index: u64,
     /// The newest object that cannot be opened.
     unreadable: Option<SkippedObject>,
+    /// Whether one of them has an erasure, or earlier ones were not read.
+    may_have_erasures: bool,
 }
 
 async fn inspect(
@@ -675,6 +703,7 @@ async fn inspect(
     let mut newest_ms = 0;
     let mut unconfirmed_index = 0;
     let mut unreadable = None;
+    let mut may_have_erasures = objects.len() > INSPECTED_OBJECTS_MAX;
     while let Some(ReadArchive { key, opened, .. }) = reader.next().await? {
         let archive = match opened {
             Ok(archive) => archive,
@@ -687,6 +716,7 @@ async fn inspect(
             }
         };
         unconfirmed_index = archive.unconfirmed_index.max(unconfirmed_index);
+        may_have_erasures |= archive.erasures().next().is_some();
         for ReplayEntry { head, entry, .. } in archive.entries {
             newest_ms = entry::stamp_of(&head)
                 .map_or(0, |stamp| stamp.time_ms)
@@ -716,5 +746,6 @@ async fn inspect(
         newest_ms,
         unconfirmed_index,
         unreadable,
+        may_have_erasures,
     })
 }

@@ -1,5 +1,6 @@
 //! What a recovery restores, and what it gives up.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use pyramid_protocol::{Offset, StreamId};
@@ -12,6 +13,9 @@ const SUMMARY_LOSSES_MAX: usize = 3;
 /// How much more than one archive interval a recovery may leave out without a [`Loss`], in
 /// milliseconds of log time. It covers retried uploads and the normal lag of a replicated bucket.
 pub(super) const LEFT_OUT_MS_MAX: u64 = 60_000;
+
+/// The words that every warning about erasures has.
+const MAY_UNDO_ERASURES: &str = "may undo erasures";
 
 /// The result of a recovery. Entries after the end of the archive are lost with the volumes, and the
 /// bucket does not show how many there were.
@@ -36,8 +40,11 @@ pub struct RecoveryReport {
     /// Why the recovery ends before the newest objects, and what it leaves out. If that spans too much,
     /// `losses` has [`Loss::EndsEarly`].
     pub tail: Vec<Loss>,
-    /// The rotations, revocations and deletions that the earlier end undoes.
+    /// The rotations, revocations and deletions that the earlier end undoes, and the erasures that the
+    /// recovery may undo.
     pub warnings: Vec<UndoneChange>,
+    /// The streams to which the erasures from a part of the log that is left out are applied.
+    pub erased_streams: BTreeSet<String>,
     /// The missing or damaged objects that are rebuilt from the archive or from other chunks.
     pub rebuilt_objects: Vec<ObjectKey>,
     /// The number of chunks before the recovery window, which are not checked.
@@ -68,6 +75,11 @@ impl RecoveryReport {
         self.tail
             .iter()
             .any(|it| matches!(it, Loss::UnfinishedUpload { .. }))
+    }
+
+    /// Returns whether archived entries may exist that no replay has reached.
+    pub(super) fn has_unread_log(&self) -> bool {
+        self.losses.iter().chain(&self.tail).any(Loss::hides_log)
     }
 
     /// Returns what avoids the losses, as long as the recovery has not run.
@@ -255,6 +267,28 @@ impl Loss {
         }
     }
 
+    fn hides_log(&self) -> bool {
+        match self {
+            Self::ArchiveGap { .. }
+            | Self::ArchiveEndsEarly
+            | Self::Unusable(_)
+            | Self::OutcomeMismatch { .. }
+            | Self::OtherHistory { .. }
+            | Self::MissingEpoch { .. }
+            | Self::ContinuedAncestor { .. }
+            | Self::AbandonedSuccessor { .. } => true,
+            // An unfinished upload needs a warning only if an object after it has an erasure.
+            Self::UnfinishedUpload { .. }
+            | Self::MissingRecords { .. }
+            | Self::LeftOut { .. }
+            | Self::UnknownCursors { .. }
+            | Self::LostStream { .. }
+            | Self::MissingObject { .. }
+            | Self::EndsEarly { .. }
+            | Self::GoesBack { .. } => false,
+        }
+    }
+
     fn questions_history(&self) -> bool {
         matches!(
             self,
@@ -324,13 +358,32 @@ impl AbandonedRecords {
     }
 }
 
-/// A rotation, revocation or deletion that a recovery undoes.
+/// A rotation, revocation or deletion that a recovery undoes, or erasures that it may undo.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UndoneChange {
     /// The name of the stream, if the change concerns one.
     pub stream: Option<String>,
     /// What is undone, and what to do about it.
     pub message: String,
+}
+
+impl UndoneChange {
+    pub(super) fn erasures(stream: Option<&str>, cause: &str, which: &str) -> Self {
+        Self {
+            stream: stream.map(str::to_owned),
+            message: format!("{cause} {MAY_UNDO_ERASURES}: repeat {which}"),
+        }
+    }
+
+    pub(super) fn later_erasures(stream: Option<&str>, cause: &str) -> Self {
+        Self::erasures(stream, cause, "those since the recovered time")
+    }
+
+    /// Returns whether erased records may be readable again.
+    #[must_use]
+    pub fn concerns_erasures(&self) -> bool {
+        self.message.contains(MAY_UNDO_ERASURES)
+    }
 }
 
 /// An object that a recovery does not use.

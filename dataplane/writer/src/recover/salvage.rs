@@ -1,7 +1,8 @@
 //! Reads the records that one epoch wrote to a stream, from whichever of its objects exist.
 //!
 //! Archive objects and chunks have their own offsets, so this needs no snapshot and no unbroken log.
-//! The same offsets show which records are missing. Trims and cursors are not known.
+//! The same offsets show which records are missing. Trims and cursors are not known. Only the erasures
+//! of that epoch apply, because another one has other records at these offsets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -10,12 +11,13 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Batch, Offset, StoredBatch, StreamId};
-use pyramid_state::{State, entry};
+use pyramid_state::{ErasureRules, State, entry};
 use pyramid_storage::StreamKey;
 use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition};
 use pyramid_storage::object_names::ChunkName;
 use tokio::sync::watch;
 
+use super::erasures::{masking, rules_of};
 use super::report::{Loss, RecoveryReport, SkippedObject};
 use super::scan::{ArchiveReader, BucketScanner, GETS_MAX};
 use super::types::{Error, RecoveryPhase, RecoveryProgress, RecoverySource};
@@ -94,7 +96,8 @@ impl Salvage {
         &self.losses
     }
 
-    /// Passes the batches to `visit`, in order.
+    /// Passes the batches to `visit`, in order, with the erasures that the objects of the epoch show.
+    /// There may always be others, of which the caller must warn.
     ///
     /// # Errors
     ///
@@ -102,7 +105,7 @@ impl Salvage {
     pub async fn export<E: From<Error>>(
         &self,
         allow_loss: bool,
-        mut visit: impl FnMut(&Batch) -> Result<(), E>,
+        visit: impl FnMut(&Batch) -> Result<(), E>,
     ) -> Result<(), E> {
         if !allow_loss && !self.losses.is_empty() {
             let report = RecoveryReport {
@@ -111,6 +114,7 @@ impl Salvage {
             };
             return Err(Error::IncompleteExport(Box::new(report)).into());
         }
+        let mut visit = masking(&self.plan.erased, self.plan.key.as_ref(), visit);
         self.plan.read(&self.scanner, &mut visit).await
     }
 }
@@ -122,6 +126,8 @@ pub(super) struct StreamHints {
     pub(super) keys: Vec<StreamKey>,
     /// A log index of the wanted epoch, and the stream's next offset before that entry.
     pub(super) end: Option<(u64, Offset)>,
+    /// Its erasures in the wanted epoch.
+    pub(super) erased: ErasureRules,
 }
 
 /// Returns the streams that have had `name` in any history.
@@ -155,6 +161,7 @@ async fn find_streams(
             if other == epoch {
                 snapshot_end = state.next_index();
                 hints.end = Some((snapshot_end, stream.next));
+                hints.erased = rules_of(stream);
             }
         }
     }
@@ -212,6 +219,10 @@ pub(super) struct SalvagePlan {
     pub(super) open_end: Option<Loss>,
     /// Whether one of the appends is known to have moved a cursor.
     pub(super) has_cursors: bool,
+    /// The known erasures of the epoch, which [`Self::read`] leaves to its caller.
+    pub(super) erased: ErasureRules,
+    /// Any key of the stream. A new stream has neither a snapshot nor a key object.
+    key: Option<StreamKey>,
 }
 
 enum RecordSource {
@@ -233,6 +244,8 @@ impl SalvageSearch<'_> {
             parts: Vec::new(),
             open_end: None,
             has_cursors: false,
+            erased: hints.erased,
+            key: None,
         };
         self.add_archive(objects, hints.end.map(|(index, _)| index), &mut plan)
             .await?;
@@ -268,6 +281,7 @@ impl SalvageSearch<'_> {
                     continue;
                 }
             };
+            plan.add_erasures(&archive);
             if self.is_too_late(&archive) {
                 passed = vec![(name, None)];
                 continue;
@@ -323,6 +337,7 @@ impl SalvageSearch<'_> {
             });
             keys.extend(found.map(|it| it.object.key));
         }
+        plan.key = keys.first().cloned();
         let stream = self.base.and_then(|base| base.stream(self.id));
         let generation = stream.map_or(0, |it| it.key_generation());
         for names in self.list_chunks().await?.chunks(GETS_MAX) {
@@ -395,6 +410,16 @@ fn cover<T>(mut parts: Vec<(Range<Offset>, T)>, wanted: &Range<Offset>) -> Vec<(
 }
 
 impl SalvagePlan {
+    fn add_erasures(&mut self, archive: &Archive) {
+        for (_, erase) in archive.erasures() {
+            if erase.stream_id == self.id.get()
+                && let Some(rules) = ErasureRules::of(erase)
+            {
+                self.erased.add(&rules);
+            }
+        }
+    }
+
     fn add_batches(&mut self, archive: &Archive, listed: ListedArchive, first: Offset) {
         let mut stored = first..first;
         for batch in archive.batches().filter(|it| it.stream_id == self.id) {

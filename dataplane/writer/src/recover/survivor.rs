@@ -49,6 +49,10 @@ use crate::recover::fence::{Fencer, RecoveryFence};
 use crate::recover::fork::{self, Fork, READ_BYTES_MAX};
 use crate::recover::scan::{BucketScanner, GETS_MAX, RejectedChunk, TRIES_MAX};
 
+/// The warning for each stream of a single replica that gives up what only the bucket has.
+const MISSED_ERASURES: &str =
+    "--allow-loss may undo erasures: repeat those that this volume has missed";
+
 /// The reason why a survivor cannot continue. It is then still a member of the old epoch.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -65,7 +69,8 @@ pub(crate) enum Error {
     #[error(
         "the object store holds changes that this volume lacks, starting with {key}; to keep them, \
          run `pyramid recover` into a new directory, which --dry-run previews; to give them up, \
-         repeat this with --allow-loss (on Kubernetes, append ,allow-loss to a new token)"
+         repeat this with --allow-loss (on Kubernetes, append ,allow-loss to a new token), which may \
+         undo erasures"
     )]
     Loss { key: ObjectKey },
     #[error(
@@ -210,6 +215,9 @@ impl Survivor {
             if let Some(key) = other_archive {
                 tracing::warn!(%key, "giving up the archive of another history from this object on");
             }
+            if self.allow_loss {
+                tracing::warn!("{MISSED_ERASURES}");
+            }
             // A later recovery would start from these snapshots. They hold no records.
             for key in other_snapshots.iter().chain(&unauthentic_snapshots) {
                 tracing::warn!(%key, "deleting a snapshot of another history");
@@ -236,7 +244,7 @@ impl Survivor {
             .await
             .map_err(recover::Error::Upload)?;
         self.append(entries).await?;
-        Ok(log.streams())
+        Ok(log.streams(self.allow_loss))
     }
 
     /// Checks that continuing loses nothing that the administrator has not given up. Returns the fork
@@ -634,7 +642,8 @@ impl SurvivingLog {
         streams
     }
 
-    fn streams(&self) -> Vec<pb::RecoveredStream> {
+    fn streams(&self, allow_loss: bool) -> Vec<pb::RecoveredStream> {
+        let warning = (allow_loss && self.is_single()).then_some(MISSED_ERASURES);
         let risk = if self.is_single() {
             "another Writer may have used them for other records"
         } else {
@@ -644,12 +653,14 @@ impl SurvivingLog {
             let safe = self.safe_offset(stream.id);
             let next = stream.next;
             let doubt = format!("offsets {safe} to {next} (exclusive) are kept, but {risk}");
+            let doubt = (safe < next).then_some(doubt.as_str());
+            let notes: Vec<_> = doubt.into_iter().chain(warning).collect();
             pb::RecoveredStream {
                 name: stream.name.to_string(),
                 first_offset: stream.first.get(),
                 next_offset: next.get(),
                 newest_ms: stream.last_time_ms,
-                loss: if safe < next { doubt } else { String::new() },
+                loss: notes.join("; "),
             }
         });
         streams.collect()

@@ -235,6 +235,9 @@ fn log_findings(report: &RecoveryReport) {
             "the recovery undoes a change"
         );
     }
+    for stream in &report.erased_streams {
+        tracing::info!(stream, "the recovery applies later erasures");
+    }
     for key in &report.rebuilt_objects {
         tracing::warn!(%key, "the recovery rebuilds a missing or damaged object");
     }
@@ -252,12 +255,19 @@ fn log_findings(report: &RecoveryReport) {
 fn summary(report: &RecoveryReport) -> pb::Recovery {
     log_findings(report);
     let mut losses = BTreeMap::<&str, Vec<String>>::new();
-    // The newest command comes first, because a long text is cut off.
+    // The newest command and the warnings come first, because a long text is cut off.
     for records in report.abandoned.iter().rev().flat_map(|it| &it.streams) {
         losses
             .entry(&records.name)
             .or_default()
             .push(records.note());
+    }
+    for warning in report.warnings.iter().filter(|it| it.concerns_erasures()) {
+        let stream = warning.stream.as_deref().unwrap_or(ALL_STREAMS);
+        losses
+            .entry(stream)
+            .or_default()
+            .push(warning.message.clone());
     }
     for loss in report
         .losses
@@ -342,7 +352,21 @@ mod tests {
     use pyramid_protocol::{Offset, StreamId};
 
     use super::*;
-    use crate::recover::RecoveredStream;
+    use crate::recover::{Loss, RecoveredStream, UndoneChange};
+
+    #[test]
+    fn losses_do_not_displace_a_warning_about_erasures() {
+        let message = "a gap may undo erasures";
+        let report = RecoveryReport {
+            losses: vec![Loss::ArchiveEndsEarly; 20],
+            warnings: vec![UndoneChange {
+                stream: None,
+                message: message.to_owned(),
+            }],
+            ..RecoveryReport::default()
+        };
+        assert!(summary(&report).streams[0].loss.contains(message));
+    }
 
     #[test]
     fn recovery_summary_fits_the_operators_message_limit() {

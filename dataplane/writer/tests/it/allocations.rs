@@ -18,7 +18,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use pyramid_protocol::bounds::{
     DECODERS, FIELD_BYTES_MAX, Field, Kind, METHODS, Schema, WHOLE_MESSAGE,
 };
-use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
+use pyramid_protocol::limits::{ERASURE_SELECTORS_MAX, SUBSCRIPTION_STREAMS_MAX};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal, append_response, attach_response};
 use pyramid_runtime::net::channel;
 use tokio::runtime::{Builder, Runtime};
@@ -43,7 +43,7 @@ const TRANSPORT_BYTES: u64 = 768 << 10;
 /// The paused clock advances only when the Writer has nothing left to do.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
 
-fn delimited(number: u32, content: &[u8]) -> Vec<u8> {
+pub(crate) fn delimited(number: u32, content: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode_key(number, WireType::LengthDelimited, &mut bytes);
     encode_varint(content.len() as u64, &mut bytes);
@@ -252,7 +252,7 @@ impl Fixture {
     }
 }
 
-fn framed(requests: &[Vec<u8>]) -> Bytes {
+pub(crate) fn framed(requests: &[Vec<u8>]) -> Bytes {
     let mut bytes = Vec::new();
     for request in requests {
         bytes.push(0);
@@ -262,14 +262,14 @@ fn framed(requests: &[Vec<u8>]) -> Bytes {
     bytes.into()
 }
 
-async fn open(mut channel: Channel, path: &str, body: Body) -> Response<Body> {
+pub(crate) async fn open(mut channel: Channel, path: &str, body: Body) -> Response<Body> {
     let request = Request::post(path).header("content-type", "application/grpc");
     poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
     channel.call(request.body(body).unwrap()).await.expect(path)
 }
 
 /// Returns the responses that arrive without a long pause.
-async fn receive(response: &mut Response<Body>) -> Vec<Bytes> {
+pub(crate) async fn receive(response: &mut Response<Body>) -> Vec<Bytes> {
     let mut data = Vec::new();
     while let Ok(Some(Ok(frame))) = timeout(SETTLE_TIME, response.body_mut().frame()).await {
         data.extend_from_slice(&frame.into_data().unwrap_or_default());
@@ -306,6 +306,37 @@ fn no_call_allocates_much_more_than_its_charge() {
     let path = "/pyramid.v1.Writer/Unknown";
     let (_, result) = fixture.call(&fixture.connect(TENANT_A, path), path, &[]);
     assert_eq!(result.unwrap_err().reason(), Reason::Unimplemented);
+    fixture.stop();
+}
+
+/// The generated requests are refused before their keys are digested and stored.
+#[test]
+fn valid_erasure_allocates_little_more_than_its_charge() {
+    let mut fixture = Fixture::start();
+    let end = fixture.runtime.block_on(async {
+        let granted = permissions(&[], &[], &[TENANT_A]);
+        fixture.writer.put_permissions("a/e", granted).await;
+        fixture.writer.append("a/e", &["x"]).await;
+        fixture.writer.position("a/e", 1).await
+    });
+    let keys = (0..ERASURE_SELECTORS_MAX).map(|it| Bytes::from(format!("{it:0200}")));
+    let request = pb::EraseRequest {
+        stream: "a/e".to_owned(),
+        end: Some(end),
+        keys: keys.collect(),
+        ..Default::default()
+    }
+    .encode_to_vec();
+    let (path, schema) = METHODS.iter().find(|it| it.0.ends_with("/Erase")).unwrap();
+    let charged = (request.len() + schema.check(&request).unwrap()) as u64;
+    // Without an archiver, the erasure takes effect but is not acknowledged.
+    let (peak, _) = fixture.call(&fixture.connect(TENANT_A, path), path, &[request]);
+    assert!(
+        peak <= 2 * charged + TRANSPORT_BYTES,
+        "{peak} for {charged}"
+    );
+    let info = fixture.runtime.block_on(fixture.writer.info("a/e"));
+    assert_eq!(info.erasure.unwrap().pending_count, 1);
     fixture.stop();
 }
 
@@ -397,7 +428,10 @@ fn attached_pushers_retain_little_more_than_their_charge() {
     let mut fixture = Fixture::start();
     let names: Vec<_> = (0..64).map(|number| format!("a/s{number}")).collect();
     fixture.runtime.block_on(async {
-        fixture.writer.put_streams(&names).await;
+        for name in &names {
+            let granted = permissions(&[], &[TENANT_A], &[]);
+            fixture.writer.put_permissions(name, granted).await;
+        }
         let put = pb::PutSubscription {
             service_accounts: vec![TENANT_A.to_owned()],
             streams: names.clone(),

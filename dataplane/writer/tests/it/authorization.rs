@@ -69,7 +69,7 @@ async fn multi_tenant(tasks: &'static [Task]) -> (Machine, Writer, TenantConnect
 async fn start_with_stream_a(tasks: &'static [Task]) -> (Machine, Writer, TenantConnector) {
     let (machine, mut writer, tenants) = multi_tenant(tasks).await;
     writer
-        .put_permissions("a", permissions(&[TENANT_A], &[], &[]))
+        .put_permissions("a", permissions(&[TENANT_A], &[TENANT_A], &[]))
         .await;
     writer
         .put_subscription(subscription_of("a", &["a"], &[TENANT_A]))
@@ -362,7 +362,7 @@ async fn init_producer(
 async fn reader_may_not_append_or_manage() {
     let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
     writer
-        .put_permissions("a", permissions(&[], &[], &[]))
+        .put_permissions("a", permissions(&[], &[TENANT_A], &[]))
         .await;
     writer
         .put_subscription(subscription_of("s", &["a"], &[TENANT_A]))
@@ -409,7 +409,6 @@ async fn reader_may_not_append_or_manage() {
         a.calls.seal(seal).await.unwrap().into_inner().sealed_offset,
         1
     );
-    writer.delete_subscription("s").await;
     assert_eq!(read_reason(&mut a, read("a", 1)).await, Reason::Denied);
     writer.stop().await;
 }
@@ -860,6 +859,7 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
         stream_id,
     };
     all.push(("Seal".into(), unary_bytes(calls.seal(seal).await)));
+    all.extend(erasure_responses(tenant, name, stream_id).await);
     let accept = pb::AcceptLossRequest {
         stream: stream(),
         stream_id,
@@ -920,6 +920,30 @@ async fn responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallR
         first_message_bytes(calls.attach(requests).await).await,
     ));
     all
+}
+
+async fn erasure_responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> CallResponses {
+    let mut calls = tenant.calls.clone();
+    let erase = pb::EraseRequest {
+        stream: name.into(),
+        end: stream_id.map(|stream_id| pb::Position {
+            stream_id,
+            epoch: 0,
+            offset: 9,
+        }),
+        ..Default::default()
+    };
+    let list = pb::ListErasuresRequest {
+        stream: name.into(),
+        after_id: 0,
+    };
+    vec![
+        ("Erase".into(), unary_bytes(calls.erase(erase).await)),
+        (
+            "ListErasures".into(),
+            unary_bytes(calls.list_erasures(list).await),
+        ),
+    ]
 }
 
 /// Returns the calls whose responses differ.
@@ -1159,72 +1183,33 @@ async fn revocation_ends_only_the_affected_calls() {
     writer.stop().await;
 }
 
-/// This test covers attack A11 of `docs/internals/security.md`: a read that a subscription
-/// authorizes ends when the subscription drops the stream or is deleted.
-#[tokio::test(start_paused = true)]
-async fn deleted_subscription_ends_dependent_reads() {
-    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
-    let mut a = tenants.tenant(TENANT_A);
-    for name in ["r", "s", "t"] {
-        writer
-            .put_permissions(name, permissions(&[], &[], &[]))
-            .await;
-        writer.append(name, &["first"]).await;
-    }
-    writer
-        .put_subscription(subscription_of("whole", &["r"], &[TENANT_A]))
-        .await
-        .unwrap();
-    writer
-        .put_subscription(subscription_of("part", &["s", "t"], &[TENANT_A]))
-        .await
-        .unwrap();
-    let mut reads = Vec::new();
-    for name in ["r", "s", "t"] {
-        let mut follower = FollowingRead::open(&mut a, name).await;
-        follower.read_until("first").await;
-        reads.push(follower);
-    }
-    writer.delete_subscription("whole").await;
-    writer
-        .put_subscription(subscription_of("part", &["t"], &[TENANT_A]))
-        .await
-        .unwrap();
-    assert_eq!(reads[0].expect_refusal().await.reason(), Reason::NotFound);
-    assert_eq!(reads[1].expect_refusal().await.reason(), Reason::NotFound);
-    writer.append("t", &["second"]).await;
-    reads[2].read_until("second").await;
-    writer.stop().await;
-}
-
 /// This test covers attack A11 of `docs/internals/security.md`: the subscription is unchanged, and
-/// the stream in another namespace revokes access.
+/// the stream revokes access, in the same namespace or in another.
 #[tokio::test(start_paused = true)]
-async fn cross_namespace_subscription_needs_stream_grant() {
-    let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
-    let mut a = tenants.tenant(TENANT_A);
-    let listed = permissions(&[], &["spiffe://td/ns/a/sa/*"], &[]);
-    let id = writer
-        .put_permissions("bank/orders", listed)
-        .await
-        .stream_id;
-    writer.append("bank/orders", &["first"]).await;
-    writer
-        .put_subscription(subscription_of("a/s", &["bank/orders"], &[TENANT_A]))
-        .await
-        .unwrap();
-    let mut attached = AttachedPusher::open(&mut a, "a/s").await;
-    assert_eq!(attached.stream_ids().await, [Some(id)]);
-    let mut follower = FollowingRead::open(&mut a, "bank/orders").await;
-    follower.read_until("first").await;
+async fn subscription_reads_only_as_a_listed_reader() {
+    for stream in ["a/orders", "bank/orders"] {
+        let (_machine, mut writer, tenants) = multi_tenant(&[]).await;
+        let mut a = tenants.tenant(TENANT_A);
+        let listed = permissions(&[], &["spiffe://td/ns/a/sa/*"], &[]);
+        let id = writer.put_permissions(stream, listed).await.stream_id;
+        writer.append(stream, &["first"]).await;
+        writer
+            .put_subscription(subscription_of("a/s", &[stream], &[TENANT_A]))
+            .await
+            .unwrap();
+        let mut attached = AttachedPusher::open(&mut a, "a/s").await;
+        assert_eq!(attached.stream_ids().await, [Some(id)]);
+        let mut follower = FollowingRead::open(&mut a, stream).await;
+        follower.read_until("first").await;
 
-    writer
-        .put_permissions("bank/orders", permissions(&[], &[], &[]))
-        .await;
-    writer.append("bank/orders", &["secret"]).await;
-    assert_eq!(follower.expect_refusal().await.reason(), Reason::NotFound);
-    assert_eq!(attached.stream_ids().await, [None]);
-    writer.stop().await;
+        writer
+            .put_permissions(stream, permissions(&[], &[], &[]))
+            .await;
+        writer.append(stream, &["secret"]).await;
+        assert_eq!(follower.expect_refusal().await.reason(), Reason::NotFound);
+        assert_eq!(attached.stream_ids().await, [None]);
+        writer.stop().await;
+    }
 }
 
 /// This test covers attack A11 of `docs/internals/security.md`: a caller that keeps another
@@ -1404,6 +1389,9 @@ async fn grant_takes_effect_without_reconnecting() {
         Reason::Denied
     );
     writer
+        .put_permissions("x", permissions(&[TENANT_A], &[TENANT_A], &[]))
+        .await;
+    writer
         .put_subscription(subscription_of("s", &["x"], &[TENANT_A]))
         .await
         .unwrap();
@@ -1427,7 +1415,10 @@ async fn namespace_grant_and_revocation_apply_to_open_calls() {
     let mut a = tenants.tenant(TENANT_A);
     let mut stranger = tenants.tenant(TENANT_B);
     writer
-        .put_permissions("x", permissions(&[ALL_SERVICE_ACCOUNTS], &[], &[]))
+        .put_permissions(
+            "x",
+            permissions(&[ALL_SERVICE_ACCOUNTS], &[ALL_SERVICE_ACCOUNTS], &[]),
+        )
         .await;
     writer
         .put_subscription(subscription_of("s", &["x"], &[ALL_SERVICE_ACCOUNTS]))
@@ -1455,7 +1446,10 @@ async fn namespace_grant_and_revocation_apply_to_open_calls() {
     assert_eq!(refused.reason(), Reason::NotFound);
 
     writer
-        .put_permissions("x", permissions(&["spiffe://td/ns/b/sa/*"], &[], &[]))
+        .put_permissions(
+            "x",
+            permissions(&["spiffe://td/ns/b/sa/*"], &[ALL_SERVICE_ACCOUNTS], &[]),
+        )
         .await;
     assert_eq!(
         refusal_kind(session.append(append("x", &["no"])).await),
@@ -1469,6 +1463,9 @@ async fn namespace_grant_and_revocation_apply_to_open_calls() {
         attached.receive().await.unwrap_err().reason(),
         Reason::NotFound
     );
+    writer
+        .put_permissions("x", permissions(&["spiffe://td/ns/b/sa/*"], &[], &[]))
+        .await;
     assert_eq!(follower.expect_refusal().await.reason(), Reason::NotFound);
     let mut other = Session::open(&mut stranger.calls).await;
     assert_eq!(

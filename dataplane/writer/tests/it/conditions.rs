@@ -8,7 +8,8 @@ use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_writer::task::Task::{KeyRotation, StoreMonitor};
 use tokio::time::sleep;
 
-use crate::harness::{Writer, kind_of, offsets, refusal_kind};
+use crate::authorization::{TENANT_A, permissions};
+use crate::harness::{Session, Writer, kind_of, offsets, refusal_kind};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::replicas::{Cluster, node_id, other_replicas};
@@ -292,4 +293,39 @@ async fn change_under_another_leader_is_not_missed() {
         wait_for(send(&mut cluster[old], conditional(&["x"], at(1))).await),
         at(2)
     );
+}
+
+/// This test covers attack A9 of `docs/internals/security.md`: an appender cannot test guesses of
+/// keys, even in a session that it has opened as a reader.
+#[tokio::test(start_paused = true)]
+async fn condition_needs_the_read_permission() {
+    let machine = Machine::new(&[]);
+    let (mut writer, tenants) = machine
+        .bootstrap_with_tenants(machine.dir.config(&[]))
+        .await;
+    writer
+        .put_permissions("a", permissions(&[TENANT_A], &[TENANT_A], &[]))
+        .await;
+    let at = positions(&writer).await;
+    let mut tenant = tenants.tenant(TENANT_A);
+    let mut session = Session::open(&mut tenant.calls).await;
+    session
+        .append(conditional(&["present"], at(0)))
+        .await
+        .unwrap();
+
+    writer
+        .put_permissions("a", permissions(&[TENANT_A], &[], &[]))
+        .await;
+    let text = format!(
+        "{TENANT_A} lacks the read permission on stream \"a\", which a condition on keys needs; \
+         add it to the readers"
+    );
+    for guess in ["present", "absent"] {
+        let refused = session.append(conditional(&[guess], at(0))).await;
+        assert_eq!(refused, Err(Refusal::new(Reason::Denied, text.clone())));
+        session = Session::open(&mut tenant.calls).await;
+    }
+    assert_eq!(offsets(session.append(keyed(&["plain"])).await), (1, 2));
+    writer.stop().await;
 }

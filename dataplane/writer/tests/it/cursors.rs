@@ -35,7 +35,7 @@ fn update(name: &str, base: &str, next: &str) -> pb::AppendRequest {
 }
 
 /// Returns an append of one record that moves the cursor `c`.
-fn step(base: &str, next: &str, value: &str) -> pb::AppendRequest {
+pub(crate) fn step(base: &str, next: &str, value: &str) -> pb::AppendRequest {
     pb::AppendRequest {
         cursor: update("c", base, next).cursor,
         ..append("a", &[value])
@@ -91,7 +91,7 @@ fn stored_value(response: Result<pb::Appended, Refusal>) -> String {
     value
 }
 
-fn client(tenants: &TenantConnector) -> Client {
+pub(crate) fn client(tenants: &TenantConnector) -> Client {
     let options = connection::Options::tcp(vec!["in-memory:1".to_owned()]);
     Client::new(connection::Options {
         connect: tenants.writer_connector(),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::net::pipes;
 use pyramid_runtime::{Clock, SystemEntropy, Threads};
 use pyramid_storage::MemoryStore;
@@ -169,7 +170,7 @@ impl Machine {
             .expect("the replica starts")
     }
 
-    fn spawn_with(
+    pub(crate) fn spawn_with(
         &self,
         config: Config,
         change: impl FnOnce(&mut Environment),
@@ -190,6 +191,7 @@ impl Machine {
             ops: Some(Box::new(ops)),
             raft: None,
             tls: None,
+            audit: AuditLog::default(),
             phase: tokio::sync::watch::Sender::default(),
             tasks: self.tasks,
         };

@@ -290,7 +290,7 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
 }
 
 /// Kills the process when the test ends, even if the test fails.
-struct KillOnDrop(Child);
+pub(crate) struct KillOnDrop(pub(crate) Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {

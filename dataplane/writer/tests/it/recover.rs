@@ -10,6 +10,7 @@ mod downloads;
 mod drain;
 mod duration;
 mod end;
+mod erasure;
 mod histories;
 mod keys;
 mod losses;

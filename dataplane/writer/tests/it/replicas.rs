@@ -13,6 +13,7 @@ mod members;
 mod objects;
 mod raft;
 mod restarts;
+mod scrub;
 mod stuck;
 mod survivor;
 mod upgrade;

@@ -227,21 +227,20 @@ async fn skips_and_retries_reach_an_attached_pusher() {
 /// target gets a reader that the source lacks, and a stream that is hidden from the pusher changes
 /// nothing.
 #[tokio::test(start_paused = true)]
-async fn parking_follows_permissions_and_subscriptions() {
+async fn parking_follows_permissions() {
     const AUDITOR: &str = "spiffe://td/ns/b/sa/auditor";
     let machine = Machine::new(&[]);
     let (mut writer, tenants) = machine
         .bootstrap_with_tenants(machine.dir.config(&[]))
         .await;
-    let subscribe = |name: &str, streams: &[&str], account: &str| pb::PutSubscription {
-        service_accounts: vec![account.into()],
-        ..subscription(name, 1, streams)
-    };
     let parks = pb::PutSubscription {
         parking: Some(parking("a/parked")),
-        ..subscribe("a/s", &["a/in", "b/secret"], TENANT_A)
+        service_accounts: vec![TENANT_A.into()],
+        ..subscription("a/s", 1, &["a/in", "b/secret"])
     };
-    writer.put_stream("a/in").await;
+    writer
+        .put_permissions("a/in", permissions(&[], &[TENANT_A], &[]))
+        .await;
     writer.put_subscription(parks.clone()).await.unwrap();
     let mut tenant = tenants.tenant(TENANT_A);
     let mut pusher = attach(&mut tenant.calls, "a/s").await;
@@ -277,13 +276,11 @@ async fn parking_follows_permissions_and_subscriptions() {
         .await;
     assert!(refusal().await.starts_with(extra_reader));
     writer
-        .put_permissions("a/in", permissions(&[], &["spiffe://td/ns/b/sa/*"], &[]))
+        .put_permissions(
+            "a/in",
+            permissions(&[], &[TENANT_A, "spiffe://td/ns/b/sa/*"], &[]),
+        )
         .await;
-    assert_eq!(refusal().await, "");
-    let other = subscribe("a/other", &["a/parked"], "spiffe://td/ns/a/sa/*");
-    writer.put_subscription(other).await.unwrap();
-    assert!(refusal().await.starts_with(extra_reader));
-    writer.delete_subscription("a/other").await;
     assert_eq!(refusal().await, "");
     writer.set_closed("a/parked", true).await;
     assert_eq!(refusal().await, first.streams[0].parking_refusal);

@@ -232,7 +232,7 @@ impl SharedWriter {
     async fn use_as_quiet_tenant(&mut self, value: &str) {
         self.writer.admin = self.tenants.tenant(OPERATOR).admin;
         self.writer
-            .put_permissions("b/quiet", permissions(&[TENANT_B], &[], &[]))
+            .put_permissions("b/quiet", permissions(&[TENANT_B], &[TENANT_B], &[]))
             .await;
         let subscription = subscription_of("b/app", &["b/quiet"], &[TENANT_B]);
         self.writer.put_subscription(subscription).await.unwrap();

@@ -64,7 +64,7 @@ enum Command {
     /// as JSON.
     Produce(Box<produce::Args>),
     /// Print a JSON summary of the database, including whether offsets and producer numbers are
-    /// free of gaps.
+    /// free of gaps. Skipped, parked and erased records count as gaps.
     Check {
         /// Path of the database. The application may be running.
         #[arg(long)]

@@ -473,6 +473,22 @@ pub(crate) async fn revoked_access_stops_traffic_until_restored(
         .await?;
 
     let stream = "streams.pyramid.dev/orders";
+    shop.patch_spec(stream, json!({"readers": []})).await?;
+    shop.wait_condition(
+        subscription,
+        "Ready",
+        "False/RefNotPermitted",
+        "spec.readers",
+    )
+    .await?;
+    cluster
+        .wait_for("pushes stop without readers", DEADLINE, is_lagging)
+        .await?;
+    shop.patch_spec(stream, json!({"readers": null})).await?;
+    cluster
+        .wait_for("pushes resume with readers", DEADLINE, has_caught_up)
+        .await?;
+
     let refusals = count_refused_appends(&shop).await?;
     ensure!(refusals == 0, "{refusals} appends were refused before");
     shop.patch_spec(stream, json!({"appenders": [{"serviceAccount": "unused"}]}))

@@ -60,6 +60,18 @@ impl CliUser {
         command
     }
 
+    /// Runs a script as this user, and returns its standard output.
+    pub(super) async fn shell(&self, cluster: &Cluster, script: &str) -> anyhow::Result<String> {
+        let script = format!(
+            "export KUBECONFIG={} HOME={} PATH={}:$PATH\nunset XDG_CACHE_HOME\ncd {}\n{script}",
+            self.kubeconfig().display(),
+            self.dir.join("home").display(),
+            program("pyramid")?.with_file_name("").display(),
+            self.dir.join(".").display()
+        );
+        cluster.shell(&script).await
+    }
+
     /// Runs the CLI and returns its result, even if it fails.
     pub(super) async fn try_pyramid(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
         capture_output(&mut self.command(&program("pyramid")?, arguments), None).await

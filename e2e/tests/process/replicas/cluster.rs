@@ -42,7 +42,7 @@ pub(crate) struct Cluster(Vec<Replica>);
 pub(crate) struct Replica {
     /// The process, or `None` while it is down.
     process: Option<Process>,
-    pub(super) disk: Volume,
+    pub(crate) disk: Volume,
     admin: AdminClient<Channel>,
     pub(super) spec: ProcessSpec,
     host: Host,

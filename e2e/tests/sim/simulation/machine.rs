@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
+use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::{Clock, SeededEntropy, Threads, millis};
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_storage::{Keks, MemoryStore, ObjectStore};
@@ -383,6 +384,7 @@ impl SimMachine {
             ops: None,
             raft,
             tls: None,
+            audit: AuditLog::default(),
             phase,
             tasks: Task::ALL,
         };

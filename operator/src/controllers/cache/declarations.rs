@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, timeout};
 
+use super::stream_stats::StreamStats;
 use super::writers::{WriterName, WriterTarget};
 use crate::kubernetes::{is_namespace_name, is_object_name};
 use crate::writer_client::{self, AdminError, OBJECTS_MAX};
@@ -121,40 +122,13 @@ pub(crate) struct Declaration {
     pub(crate) info: Option<StreamStats>,
 }
 
-/// The part of the Writer's stream information that the operator uses.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct StreamStats {
-    /// Whether the stream is closed for appends.
-    pub(crate) closed: bool,
-    pub(crate) has_producers: bool,
-    pub(crate) first_offset: u64,
-    pub(crate) next_offset: u64,
-    /// The total size of the chunks and of the records that have not been shipped yet.
-    pub(crate) size_bytes: u64,
-    /// The log time of the oldest unshipped record in Unix milliseconds, or 0 if there is none.
-    pub(crate) recovery_point_ms: u64,
-}
-
-impl From<&pb::StreamInfo> for StreamStats {
-    fn from(info: &pb::StreamInfo) -> Self {
-        Self {
-            closed: info.closed,
-            has_producers: info.producer_count > 0,
-            first_offset: info.first_offset,
-            next_offset: info.next_offset,
-            size_bytes: info.shipped_bytes.saturating_add(info.unshipped_bytes),
-            recovery_point_ms: info.recovery_point_ms,
-        }
-    }
-}
-
 impl Declaration {
     pub(crate) fn matches(&self, wanted: &DesiredState) -> bool {
         self.object == wanted.object && self.content_sha256 == wanted.content_sha256
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.info.is_some_and(|info| info.closed)
+        self.info.as_ref().is_some_and(|info| info.closed)
     }
 
     /// Returns whether a purge annotation with these `ids` applies to this stream. It never applies
@@ -447,7 +421,7 @@ impl DeclarationCache {
         let streams = state
             .entries
             .values()
-            .filter_map(|entry| entry.state.declared.as_ref()?.info);
+            .filter_map(|entry| entry.state.declared.as_ref()?.info.as_ref());
         let oldest = streams
             .map(|info| info.recovery_point_ms)
             .filter(|ms| *ms > 0)
@@ -742,7 +716,7 @@ mod tests {
             object: Some(declared.object.clone()),
             content_sha256: declared.content_sha256.clone(),
             stream_id: declared.stream_id,
-            stream: declared.info.map(|info| pb::StreamInfo {
+            stream: declared.info.as_ref().map(|info| pb::StreamInfo {
                 closed: info.closed,
                 ..pb::StreamInfo::default()
             }),

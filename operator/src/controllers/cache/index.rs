@@ -142,7 +142,7 @@ fn shared_with(guarded: &DeserializeGuard<Stream>) -> BTreeSet<String> {
 }
 
 /// Returns the namespaces whose service accounts may use the Stream. These are the namespaces in
-/// its access lists and its own, whose Subscriptions may always read it.
+/// its access lists and its own.
 pub(super) fn authorized_namespaces(stream: &Stream) -> BTreeSet<String> {
     let own = stream.namespace().unwrap_or_default();
     let spec = &stream.spec;

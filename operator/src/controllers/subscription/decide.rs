@@ -282,11 +282,17 @@ fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> D
         )
     } else if let Some(text) = size_error {
         no(reasons::INVALID_SPEC, text)
-    } else if !resolution.forbidden.is_empty() {
+    } else if let Some(first) = resolution.forbidden.first() {
+        // A list of all names could push the advice out of the message.
+        let more = match resolution.forbidden.len() - 1 {
+            0 => String::new(),
+            others => format!(" and {others} more"),
+        };
         let text = format!(
-            "The Subscription is not permitted to read {}; add all service accounts of this \
-             Subscription to spec.readers of the Stream",
-            names(&resolution.forbidden)
+            "Not every service account of the Subscription may read {first}{more}; add all service \
+             accounts of this Subscription to spec.readers of the Stream, or list only readers in \
+             spec.serviceAccounts, which defaults to the whole namespace. If the Stream is in \
+             another namespace, also check that it exists"
         );
         no(reasons::REF_NOT_PERMITTED, text)
     } else if resolution.writers().len() > 1 {
@@ -816,5 +822,21 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                     split them across several Subscriptions";
         let expected = DesiredCondition::new("ResolvedRefs", False, "InvalidSpec", text);
         assert_eq!(outgrown.desired[1], expected);
+    }
+
+    #[test]
+    fn missing_readers_stall_with_advice() {
+        let spec = "{writerRef: {name: w, namespace: a}, readers: [{serviceAccount: a}]}";
+        let streams = ["orders", "bills"].map(|name| programmed_stream(name, spec));
+        let decision = Fixture::new(streams.into(), declared_lookup()).decide(&full_subscription());
+        let expected = [
+            ("Ready", "False", "RefNotPermitted"),
+            ("ResolvedRefs", "False", "RefNotPermitted"),
+            ("Programmed", "True", "Programmed"),
+            ("Stalled", "True", "RefNotPermitted"),
+        ];
+        assert_eq!(summary(&decision), expected);
+        let message = &decision.desired[0].message;
+        assert!(message.contains("shop/bills and 1 more; add"), "{message}");
     }
 }

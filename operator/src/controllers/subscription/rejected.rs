@@ -110,7 +110,11 @@ pub(super) fn parking_condition(
         return no(reasons::PARKING_TARGET_INVALID, problem);
     }
     let Some(found) = &resolution.parking_target else {
-        let problem = "does not exist; create this Stream";
+        let problem = if subscription.metadata.namespace.as_ref() == Some(&key.0) {
+            "does not exist; create this Stream"
+        } else {
+            "does not exist, or does not let this namespace append; check its spec.appenders"
+        };
         return no(reasons::PARKING_TARGET_NOT_FOUND, problem.to_owned());
     };
     match (found.writer.as_ref(), resolution.writer()) {

@@ -224,8 +224,8 @@ impl Delivery {
         }
     }
 
-    /// Returns the position after the records of other shards, and when to store it. A push of
-    /// records would store it, so there is one only if the shard has no records or fails on them.
+    /// Returns the position after erased records and those of other shards, and when to store it. A
+    /// push of records would store it, so there is one only if the shard has none or fails on them.
     fn next_store(&self) -> Option<(Position, Instant)> {
         let Phase::Delivering {
             stored,
@@ -236,12 +236,22 @@ impl Delivery {
         else {
             return None;
         };
-        if !buffer.is_empty() && self.failures.push.is_none() {
+        // A whole stream has no gate. If it enters an epoch at a gap, it does so at once, because the
+        // end of the gap can be neither reported nor stored in the old epoch.
+        let enters_epoch = !self.has_siblings() && buffer.position().epoch != stored.epoch;
+        if !enters_epoch && !buffer.is_empty() && self.failures.push.is_none() {
             return None;
         }
-        let next = buffer.passed(stored)?;
+        let from = if enters_epoch {
+            buffer.position()
+        } else {
+            stored
+        };
+        let next = buffer.passed(from)?;
         match buffer.error() {
-            None if buffer.is_empty() => Some((next, moved_at + PASSED_STORE_INTERVAL)),
+            None if buffer.is_empty() && !enters_epoch => {
+                Some((next, moved_at + PASSED_STORE_INTERVAL))
+            }
             // The records that were passed may be lost.
             Some(read::Error::Refused(refusal))
                 if matches!(

@@ -157,6 +157,10 @@ impl Delivery {
         if let Some(time_ms) = buffer.first_time_ms() {
             progress.unaccepted_time_ms = time_ms;
         }
+        if buffer.position().epoch != stored.epoch {
+            // The recovery may have lost the records that were passed.
+            progress.accepted = Some(stored);
+        }
         if let Some(passed) = buffer.passed(stored)
             && progress.accepted.is_none_or(|it| it.offset < passed.offset)
         {

@@ -312,3 +312,14 @@ fn stopping_shard_stores_or_withdraws_what_it_has_passed() {
         assert_eq!(model.delivery.status().accepted, Some(at(0, 0)));
     }
 }
+
+#[test]
+fn whole_stream_passes_erased_records_in_their_own_epoch() {
+    let mut model = model_with(Shard::WHOLE, &[Good]);
+    model.run_until(is_idle);
+    for incident in [Recover(0), Append(Foreign), Append(Poison)] {
+        model.inject(incident);
+    }
+    model.run_until(is_in(PushState::HaltedRejected));
+    assert_eq!(model.database.position, Some(at(1, 2)));
+}

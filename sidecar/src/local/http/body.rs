@@ -182,12 +182,16 @@ fn collect(
     for (number, record) in parsed {
         let mut record =
             record.map_err(|error| Problem::invalid(format!("{noun} {number}: {error}")))?;
-        if record.key.is_empty() {
-            record.key = shared.key.clone();
+        // The placeholder of an erased record can have no content.
+        if !record.erased {
+            if record.key.is_empty() {
+                record.key = shared.key.clone();
+            }
+            let is_missing =
+                |it: &&pb::Header| record.headers.iter().all(|own| own.name != it.name);
+            let missing: Vec<_> = shared.headers.iter().filter(is_missing).cloned().collect();
+            record.headers.extend(missing);
         }
-        let is_missing = |it: &&pb::Header| record.headers.iter().all(|own| own.name != it.name);
-        let missing: Vec<_> = shared.headers.iter().filter(is_missing).cloned().collect();
-        record.headers.extend(missing);
         Records::encode_into(&record, &mut bytes);
         count += 1;
         if bytes.len() > APPEND_BYTES_MAX || count > APPEND_RECORDS_MAX {
@@ -211,6 +215,7 @@ pub(super) fn check_records(mut bytes: Vec<u8>) -> Result<Records, Problem> {
         | records::Error::KeyTooLong { .. }
         | records::Error::TooManyHeaders { .. }
         | records::Error::HeaderName { .. }
+        | records::Error::Placeholder { .. }
         | records::Error::Frame(_)
         | records::Error::BothForms
         | records::Error::Malformed { .. } => Problem::invalid(error.to_string()),
@@ -321,6 +326,20 @@ mod tests {
         );
         assert_eq!(parsed(&[("content-encoding", "gzip")], "a"), Err(415));
         assert_eq!(parsed(&[("pyramid-header-pyramid.x", "1")], "a"), Err(400));
+    }
+
+    #[test]
+    fn placeholder_gets_no_key_or_header() {
+        let headers = [
+            ("content-type", "application/vnd.pyramid.records+jsonl"),
+            ("pyramid-key", "k"),
+            ("traceparent", "00-a"),
+        ];
+        let body = [r#"{"value":"","erased":true}"#, r#"{"value":"v"}"#].join("\n");
+        assert_eq!(
+            parsed(&headers, &body).unwrap(),
+            ["", "[k] v traceparent=00-a"]
+        );
     }
 
     #[test]

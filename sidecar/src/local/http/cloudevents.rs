@@ -182,6 +182,7 @@ fn into_record(
         key,
         value,
         headers,
+        erased: false,
     })
 }
 

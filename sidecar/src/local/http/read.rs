@@ -256,7 +256,11 @@ impl Format for JsonFormat {
             let corrupt = || Refusal::new(Reason::Damaged, "a record cannot be decoded");
             let (offset, record) = record.map_err(|_| corrupt())?;
             let next = Offset::new(offset.get() + 1);
-            if self.key.as_ref().is_some_and(|key| *key != record.key) {
+            if self
+                .key
+                .as_ref()
+                .is_some_and(|key| record.erased || *key != record.key)
+            {
                 return Ok(Message {
                     bytes: Vec::new(),
                     next,

@@ -38,7 +38,8 @@ pub(super) struct HashedBatch {
 }
 
 struct HashedRecord {
-    shard: Shard,
+    /// An erased record belongs to no shard.
+    shard: Option<Shard>,
     offset: Offset,
     /// The place of the record in [`Batch::records`], including its tag and length.
     bytes: Range<usize>,
@@ -51,10 +52,10 @@ impl HashedBatch {
         batch.verify()?;
         let mut records = Vec::new();
         let mut start = 0;
-        for record in batch.keys() {
+        for (record, is_erased) in batch.keys().zip(batch.erased_flags()) {
             let (offset, key) = record?;
             let end = record_end(&batch.records, start).ok_or(batch::Error::Malformed)?;
-            let shard = count.shard_of(KeyHash::of(key));
+            let shard = (!is_erased?).then(|| count.shard_of(KeyHash::of(key)));
             records.push(HashedRecord {
                 shard,
                 offset,
@@ -88,7 +89,7 @@ impl HashedBatch {
         let (_, rest) = self.records.split_at(skipped);
         rest.chunk_by(|a, b| a.shard == b.shard)
             .filter_map(move |run| {
-                let first = run.first().filter(|it| it.shard == shard)?;
+                let first = run.first().filter(|it| it.shard == Some(shard))?;
                 let last = run.last()?;
                 let records = self.batch.records.slice(first.bytes.start..last.bytes.end);
                 Some(Batch {

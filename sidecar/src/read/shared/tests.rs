@@ -638,3 +638,18 @@ async fn held_stream_reads_nothing_until_it_collects() {
         assert_eq!(source.is_empty(), is_empty);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn runs_between_erased_records_count_for_the_read_ahead() {
+    let fixture = Fixture::start(1).await;
+    // One response has both batches, and the runs of the first fill a buffer while memory is scarce.
+    fixture.append("a", 2, &[0; 4096], 1);
+    fixture.writer.erase("a", |offset| offset % 2 == 1);
+    let _held = fixture.reads.context.budget.share().acquire(11 << 20).await;
+    let mut source = fixture.open("a", 0, 0);
+    sleep(JOIN_WAIT).await;
+    source.collect();
+    assert_eq!(source.scanned().offset.get(), 4096);
+    let expected: Vec<u64> = (0..8192).step_by(2).collect();
+    assert_eq!(drain(&mut source, 8192).await, expected);
+}

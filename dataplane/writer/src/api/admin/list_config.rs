@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::QUOTED_BYTES_MAX;
 use crate::api::streams::stream_info;
+use crate::member::Member;
 use crate::member::refusals::bad_request;
 
 const KIND_STREAM: &str = "stream";
@@ -23,6 +24,7 @@ const KIND_SUBSCRIPTION: &str = "subscription";
 ///
 /// Fails if `after` is not the token of a previous page.
 pub(super) fn list_page(
+    member: &Member,
     state: &State,
     live: &LiveIndex,
     recovery_point_ms: Option<u64>,
@@ -46,7 +48,12 @@ pub(super) fn list_page(
         .flat_map(|after| state.streams_by_name("", after));
     let subscriptions = state.subscriptions(after_subscription);
     let mut objects: Vec<_> = streams
-        .map(|found| configured_stream(stream_info(state, live, found, recovery_point_ms), found))
+        .map(|found| {
+            configured_stream(
+                stream_info(member, state, live, found, recovery_point_ms),
+                found,
+            )
+        })
         .chain(subscriptions.map(|found| configured_subscription(found)))
         .take(limit + 1)
         .collect();

@@ -88,12 +88,16 @@ pub(crate) fn class_and_level(command: &Command) -> (EntryClass, u32) {
         | Command::ChunksReplaced(_)
         | Command::LossesChecked(_)
         | Command::AcceptLoss(_)
+        | Command::StartErasurePass(_)
+        | Command::ErasureScanned(_)
+        | Command::ErasureCompleted(_)
         | Command::RemoveProducers(_)
         | Command::SweepAdvanced(_) => (EntryClass::Trim, 1),
         Command::CreateStream(_)
         | Command::PutStream(_)
         | Command::InitProducer(_)
         | Command::ChangeCursors(_)
+        | Command::Erase(_)
         | Command::RememberPositions(_)
         | Command::PutSubscription(_) => (EntryClass::AddsData, 1),
     }

@@ -1,5 +1,5 @@
 //! What a replica announces to the others in its [`ReplicaReport`]: the faults that keep it from
-//! leading, whether it is fenced, and the hash of its State.
+//! leading, whether it is fenced, the hash of its State, and the age of its files.
 
 use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1::Fence;
@@ -63,6 +63,18 @@ impl Consensus {
             .peers
             .record(self.leader().filter(|id| *id != self.node_id())?);
         Some((record.contact?.epoch, (*record.report).clone()))
+    }
+
+    /// Returns the node ids of the members, including learners and this replica, whose files may
+    /// hold an entry up to `index`. Unreachable members come first and lagging ones next, because the
+    /// others retain their logs for them.
+    pub(crate) fn members_storing(&self, index: u64) -> Vec<u64> {
+        let may_store = |report: &ReplicaReport| report.oldest_stored_index <= index;
+        let mut peers = self.peers();
+        peers.retain(|peer| may_store(&peer.report));
+        peers.sort_by_key(|peer| (peer.is_reachable, peer.is_caught_up));
+        let own = may_store(&self.report()).then_some(self.node_id());
+        peers.iter().map(|peer| peer.node_id).chain(own).collect()
     }
 
     /// Sets or clears this replica's fault of one kind, and logs the change.

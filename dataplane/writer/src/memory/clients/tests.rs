@@ -23,7 +23,7 @@ fn peer(namespace: &str, port: u16) -> Peer {
     Peer {
         address: format!("10.0.0.1:{port}"),
         identity,
-        namespace_uid: None,
+        ..Peer::default()
     }
 }
 

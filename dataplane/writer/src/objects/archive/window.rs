@@ -27,6 +27,9 @@ use crate::objects::settings::ShipperSettings;
 /// Snapshots are thinned out until they are the window divided by this apart.
 const SPACING_DIVISOR: u32 = 10;
 
+/// The time without an archive object after which the leader logs a heartbeat.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(240);
+
 /// Returns the snapshots from the base on, oldest first. Some of them may not be in the store.
 pub(crate) fn retained(state: &State, window: Duration, running_ms: u64) -> Vec<RetainedSnapshot> {
     let mut snapshots = recovery_starts(state);
@@ -84,9 +87,15 @@ pub(crate) fn garbage_interval(settings: &ShipperSettings) -> Duration {
         .max(settings.recovery_window / SPACING_DIVISOR)
 }
 
-/// Returns the longest time between two snapshots while a deleted stream or an old key waits.
+/// Returns the longest time between two snapshots while a deleted stream, an erasure or an old key
+/// waits.
 pub(crate) fn erasure_interval(settings: &ShipperSettings) -> Duration {
     garbage_interval(settings).min(settings.recovery_window)
+}
+
+/// Returns how long an erasure waits before its pass starts, so that a burst of requests shares one.
+pub(crate) fn pass_delay(settings: &ShipperSettings) -> Duration {
+    settings.recovery_window / SPACING_DIVISOR
 }
 
 /// Returns the running time by which no snapshot and no archive object will predate the entry at

@@ -18,6 +18,9 @@
 //! When a replica fails to install the newest snapshot, the leader reads that object itself, and
 //! replaces it if it is missing or damaged. The word of the replica alone forces no snapshot.
 //!
+//! While an erasure waits, every replica has its WAL scrubbed and reports the progress. Until its
+//! old files are gone, it follows each snapshot with the two checkpoints that a purge needs.
+//!
 //! An idle Writer publishes a snapshot only every few hours, so that its heartbeats do not pile up in
 //! the log and the archive.
 
@@ -214,7 +217,8 @@ impl Checkpointer {
                 }
                 _ = tick.tick() => {
                     self.follow_leadership();
-                    self.checkpoint_if_due().await;
+                    let is_scrubbing = self.parts.scrub();
+                    self.checkpoint_if_due(is_scrubbing).await;
                     if let Some(publisher) = &mut self.publisher {
                         publisher.publish_if_due(&self.parts, self.limits);
                     }
@@ -264,7 +268,7 @@ impl Checkpointer {
         }
     }
 
-    async fn checkpoint_if_due(&mut self) {
+    async fn checkpoint_if_due(&mut self, is_scrubbing: bool) {
         let now = Instant::now();
         let CheckpointerParts {
             view, wal, shipper, ..
@@ -294,12 +298,12 @@ impl Checkpointer {
             is_unsaved: changed > self.newest_index() || is_unpublished,
             is_blocking: is_purge_stuck || needs_space || wants_snapshot,
         };
-        if !self
+        let is_due = self
             .limits
             .within_budget(&self.parts.consensus)
-            .is_due(&since)
-            || !self.write_retry.is_ready(now)
-        {
+            .is_due(&since);
+        let is_scrub_stuck = is_scrubbing && published > self.purgeable();
+        if !(is_due || is_scrub_stuck) || !self.write_retry.is_ready(now) {
             return;
         }
         let applied = view
@@ -307,7 +311,7 @@ impl Checkpointer {
             .map(|applied| applied.index);
         if applied == self.newest_index() {
             // A new checkpoint needs a new entry, and clients may be unable to append one.
-            if since.is_blocking
+            if (since.is_blocking || is_scrub_stuck)
                 && let Some(publisher) = &mut self.publisher
             {
                 let appender = self.parts.appender.clone();
@@ -316,7 +320,9 @@ impl Checkpointer {
             }
             return;
         }
-        match self.write(is_unpublished || wants_snapshot).await {
+        // A checkpoint for a scrub is no candidate, or each snapshot would cause the next one.
+        let is_candidate = is_due && (is_unpublished || wants_snapshot);
+        match self.write(is_candidate).await {
             Ok(()) => self.write_retry = RetryTimer::READY,
             Err(error) => {
                 self.write_retry.record_failure(now);
@@ -440,6 +446,20 @@ impl Checkpointer {
 }
 
 impl CheckpointerParts {
+    /// Passes the index that erasures wait for to the WAL, and announces its progress. Returns whether
+    /// a file may still hold an entry up to that index.
+    fn scrub(&self) -> bool {
+        let target = self.view.read(|state, _| state.scrub_index());
+        self.wal.scrub(target);
+        let Some(target) = target else {
+            return false;
+        };
+        let oldest = self.wal.oldest_stored_index();
+        self.consensus
+            .update_report(|report| report.oldest_stored_index = oldest);
+        oldest <= target
+    }
+
     /// Returns whether to publish a snapshot without waiting for the log to grow, because a
     /// throttled log grows slowly, and a full one not at all.
     fn needs_space(&self) -> bool {

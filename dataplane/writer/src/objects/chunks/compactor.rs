@@ -19,19 +19,18 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Priority;
 use pyramid_runtime::text::error_chain;
-use pyramid_state::{ControlRefusal, Extent, State, Stream, StreamScan};
+use pyramid_state::{ControlRefusal, Extent, Stream, StreamScan};
 use pyramid_storage::{chunk, object_store};
 use tokio::time::{Instant, sleep};
 
 use self::merges::MergeRule;
 use crate::objects::chunks::shipper::upload::ChunkUploader;
 use crate::objects::context::chunk_memory::ChunkContent;
-use crate::objects::context::error::{Error, within_timeout};
+use crate::objects::context::error::Error;
 use crate::objects::store::index::{self, Section, sections};
 use crate::objects::store::retry::LogLimiter;
 
@@ -48,9 +47,6 @@ const STEPS_PER_ROUND_MAX: usize = 100;
 
 /// How long a chunk that could not be read, or needed no rewrite, is left alone.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
-
-/// The size of the smallest encoded batch in bytes.
-const BATCH_BYTES_MIN: u64 = 20;
 
 struct Compactor {
     uploader: Arc<ChunkUploader>,
@@ -251,12 +247,13 @@ impl Compactor {
         let intent = rest.intent;
         let is_page = matches!(section, Section::Page(_));
         chunks.splice(..1, [trimmed, rest]);
-        self.commit(
-            store
-                .replacement(stream, (chunks, is_page), intent, &**entropy)
-                .await?,
-        )
-        .await
+        self.uploader
+            .commit_replacement(
+                store
+                    .replacement(stream, (chunks, is_page), intent, &**entropy)
+                    .await?,
+            )
+            .await
     }
 
     fn next_merge(&self, stream: &Stream, chunks: &[ChunkRef]) -> Option<Range<usize>> {
@@ -310,7 +307,7 @@ impl Compactor {
         }
         let intent = merged
             .as_ref()
-            .map_or_else(|| self.applied_index(), |chunk| chunk.intent);
+            .map_or_else(|| self.uploader.applied_index(), |chunk| chunk.intent);
         let chunks = if is_page {
             chunks
         } else {
@@ -329,23 +326,8 @@ impl Compactor {
             merged_next_offset: next_offset,
             ..command
         };
-        self.commit(command).await?;
+        self.uploader.commit_replacement(command).await?;
         metrics.chunks_merged.inc_by(merged_count as u64);
-        Ok(())
-    }
-
-    async fn commit(&self, command: ChunksReplaced) -> Result<(), Error> {
-        let is_page = command.page.is_some();
-        self.uploader
-            .period
-            .ownership
-            .check_before_commit()
-            .await
-            .map_err(Error::Ownership)?;
-        self.uploader
-            .command(Command::ChunksReplaced(command))
-            .await?;
-        self.uploader.metrics.pages_stored.inc_by(is_page.into());
         Ok(())
     }
 
@@ -382,18 +364,7 @@ impl Compactor {
         } = &*self.uploader;
         let stream_key = store.stream_key(stream).map_err(Error::Key)?;
         let sealed_running_ms = sources.last().map_or(0, |newest| newest.sealed_running_ms);
-        let record_bytes = sources.iter().map(|source| source.plain_bytes).sum();
-        let records: u64 = sources
-            .iter()
-            .map(|it| it.next_offset - it.base_offset)
-            .sum();
-        let batches_max = records.min(record_bytes / BATCH_BYTES_MIN);
-        let _memory = memory
-            .acquire(ChunkContent {
-                record_bytes,
-                batches_max,
-            })
-            .await;
+        let _memory = memory.acquire(ChunkContent::of(&sources)).await;
         let stream_id = stream.id;
         let first = stream.first;
         let offsets = sources.first().map(Extent::offsets);
@@ -420,7 +391,7 @@ impl Compactor {
         let sources = reads.buffered(CONCURRENT_READS).try_collect().await?;
         let names = store.names.clone();
         let entropy = Arc::clone(entropy);
-        let intent = self.applied_index();
+        let intent = self.uploader.applied_index();
         // With a low priority, the merge could keep its memory from the uploads for long.
         let merging = store.threads.spawn_background(Priority::Normal, move || {
             chunk::merge(
@@ -451,25 +422,10 @@ impl Compactor {
         if Some(encrypted.chunk_ref().offsets()) == offsets {
             return Ok(None);
         }
-        self.uploader
-            .period
-            .ownership
-            .claim()
-            .await
-            .map_err(Error::Ownership)?;
-        within_timeout(
-            encrypted.chunk_ref().total_len,
-            self.uploader.put(&encrypted),
-        )
-        .await??;
+        self.uploader.put_replacement(&encrypted).await?;
         Ok(Some(ChunkRef {
             sealed_running_ms,
             ..encrypted.chunk_ref().clone()
         }))
-    }
-
-    fn applied_index(&self) -> u64 {
-        let applied = |state: &State| state.applied().map_or(0, |at| at.index);
-        self.uploader.handle.view.read(|state, _| applied(state))
     }
 }

@@ -7,7 +7,11 @@
 //! The log pins the chunk after a gap, whose head has the digest of all earlier records. An object
 //! is accepted only if its content leads to that digest, so not even a leaked key can forge one.
 //! If that chunk is lost too, the digest is taken from the log entry that committed the lost one.
+//!
+//! The content of a chunk with erasures does not lead to its digest, so only a stream with erasures
+//! accepts one. A replacement may also predate an erasure, which `ChunksReplaced::is_repair` repeats.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -27,7 +31,7 @@ use crate::objects::store::ChunkStore;
 use crate::objects::store::index::{Error, READS_MAX, Section, sections};
 
 /// This many bytes cover the head of any chunk that a Writer builds.
-const HEAD_BYTES_MAX: u64 = 64 << 10;
+pub(crate) const HEAD_BYTES_MAX: u64 = 64 << 10;
 
 /// The maximum number of objects that are tried for one gap. The next check continues there.
 const CANDIDATES_MAX: usize = 4_000;
@@ -261,7 +265,9 @@ impl SectionChecker<'_> {
         hints: &Hints,
     ) -> Result<Vec<ChunkRef>, Error> {
         let inside = self.chunks_within(gap, listed).take(CANDIDATES_MAX);
-        let heads: Vec<_> = inside.map(|name| self.head(name, stream_key)).collect();
+        let heads: Vec<_> = inside
+            .map(|name| self.head(name, gap, stream_key))
+            .collect();
         let mut heads: Vec<_> = try_join_all(heads).await?.into_iter().flatten().collect();
         if heads.is_empty() {
             return Ok(Vec::new());
@@ -279,8 +285,15 @@ impl SectionChecker<'_> {
         let Some(digest) = digest.or_else(|| hints.digest_after(gap)) else {
             return Ok(Vec::new());
         };
-        // A merged chunk is tried before its sources, some of which may be deleted already.
-        heads.sort_by_key(|(chunk, _)| (std::cmp::Reverse(chunk.next_offset), chunk.base_offset));
+        // A merged chunk is tried before its sources, some of which may be deleted already. So is a
+        // chunk with erasures.
+        heads.sort_by_key(|(it, _)| {
+            (
+                Reverse(it.next_offset),
+                it.base_offset,
+                Reverse(it.generation),
+            )
+        });
         // The records are read only once the heads promise success, because there may be gigabytes.
         let mut parts = Vec::new();
         for verifies in [false, true] {
@@ -305,10 +318,12 @@ impl SectionChecker<'_> {
         Ok(parts)
     }
 
-    /// Returns the reference to a chunk and its digests, if its head is authentic.
+    /// Returns the reference to a chunk and its digests, if its head is authentic and it may replace a
+    /// part of `gap`.
     async fn head(
         &self,
         name: ChunkName,
+        gap: &ChunkRef,
         stream_key: &StreamKey,
     ) -> Result<Option<(ChunkRef, Digests)>, Error> {
         let names = &self.chunks.names;
@@ -317,6 +332,14 @@ impl SectionChecker<'_> {
         for _ in 0..READS_MAX {
             let head = self.chunks.get_bytes(&key, HEAD_BYTES_MAX).await?;
             if let Ok(chunk) = Chunk::open("", stream_key, &head) {
+                let header = chunk.header();
+                // Merges and erasures keep the key generation, so an older, leaked one forges nothing.
+                let has_same_origin = chunk::is_placeholder(gap)
+                    || (header.epoch, header.key_generation) == (gap.epoch, gap.key_generation);
+                // The rules do not show which chunks have the flag, because it outlasts a trim.
+                if header.has_erasures && !(has_same_origin && self.stream.erasures.is_some()) {
+                    return Ok(None);
+                }
                 let found = chunk
                     .to_ref(&head, name.r)
                     .zip(chunk.header().digests(stream_key));
@@ -387,8 +410,8 @@ async fn is_stored(chunks: &ChunkStore, id: StreamId, chunk: &ChunkRef) -> Resul
     Ok(false)
 }
 
-/// Returns whether the whole object of a chunk is the one that the reference describes, and its
-/// records lead from its first digest to its second.
+/// Returns whether the whole object of a chunk is the one that the reference describes, and passes
+/// [`Chunk::verify_content`].
 pub(crate) async fn is_intact(
     chunks: &ChunkStore,
     stream: &Stream,

@@ -9,11 +9,15 @@ use std::time::Duration;
 use pyramid_runtime::millis;
 use pyramid_state::{State, Stream};
 
+use crate::objects::archive::window::{HEARTBEAT_INTERVAL, pass_delay};
 use crate::objects::context::handle::{ShipperHandle, has_elapsed};
 use crate::objects::settings::ShipperSettings;
 
 /// The time for uploads, and for the cleaner's visit to all streams.
 const GRACE: Duration = Duration::from_secs(30 * 60);
+
+/// The bound of an erasure allows a second for each chunk, and another one for this many stored bytes.
+const SCAN_BYTES_PER_SECOND: u64 = 10_000_000;
 
 /// The number of overdue deletions of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,6 +28,8 @@ pub(crate) struct OverdueDeletions {
     pub(crate) garbage: u64,
     /// The deleted streams that may still have objects.
     pub(crate) streams: u64,
+    /// The streams with an erasure that is not complete.
+    pub(crate) erasures: u64,
     /// The objects of trimmed records and deleted streams that the sweep has found, although the log
     /// no longer knows them.
     pub(crate) orphans: u64,
@@ -77,13 +83,11 @@ impl OverdueDeletions {
             delete_wait,
             ..
         } = *settings;
-        // Every wait starts again when the hold after a recovery ends.
-        let hold = state.epoch_starts().last();
-        let released_ms = hold.map_or(0, |it| it.running_ms + millis(settings.orphan_age));
+        let released_ms = hold_end_ms(state, settings);
         let is_late = |since_ms: u64, bound: Duration| {
             has_elapsed(since_ms.max(released_ms), running_ms, bound + GRACE)
         };
-        let stream_bound = (window * 31 / 10).max(delete_wait);
+        let stream_bound = deletion_bound(settings);
         let garbage_bound = chunk_age.max(window / 10) * 4 + window.max(chunk_age) * 22 / 10;
         let garbage_bound = garbage_bound.max(delete_wait);
         let expiries = state.streams().filter_map(|stream| expiry_ms(stream));
@@ -99,12 +103,44 @@ impl OverdueDeletions {
             retention: expiries.filter(|ms| is_late(*ms, Duration::ZERO)).count() as u64,
             garbage: garbage.filter(|ms| is_late(*ms, garbage_bound)).count() as u64,
             streams: deletions.filter(|ms| is_late(*ms, stream_bound)).count() as u64,
+            erasures: state
+                .erasing_streams()
+                .filter(|it| is_erasure_overdue(it, settings, released_ms, running_ms))
+                .count() as u64,
             key: state.has_retired_keks()
                 && is_late(recorded.rotated_ms, stream_bound)
                 && (barrier.is_some_and(|it| it < rotated_index) || state.needs_older_kek()),
             ..Self::default()
         }
     }
+}
+
+/// Returns the running time at which the hold after the last recovery ends. Every wait starts again
+/// then.
+pub(crate) fn hold_end_ms(state: &State, settings: &ShipperSettings) -> u64 {
+    let start = state.epoch_starts().last();
+    start.map_or(0, |it| it.running_ms + millis(settings.orphan_age))
+}
+
+/// Returns how long snapshots, the archive and readers may need what an entry has deleted.
+fn deletion_bound(settings: &ShipperSettings) -> Duration {
+    (settings.recovery_window * 31 / 10).max(settings.delete_wait)
+}
+
+/// Returns whether a stream's oldest erasure has taken longer than its pass and the one before may.
+pub(crate) fn is_erasure_overdue(
+    stream: &Stream,
+    settings: &ShipperSettings,
+    hold_end_ms: u64,
+    running_ms: u64,
+) -> bool {
+    let scan =
+        Duration::from_secs(stream.chunk_count() + stream.chunk_bytes() / SCAN_BYTES_PER_SECOND);
+    // A follower purges only after another entry. The next snapshot or a heartbeat brings one.
+    let idle_wait = settings.recovery_window.min(HEARTBEAT_INTERVAL);
+    let pass = pass_delay(settings) + scan + deletion_bound(settings) + idle_wait;
+    let since_ms = stream.erasures.as_ref().and_then(|it| it.since_ms());
+    since_ms.is_some_and(|ms| has_elapsed(ms.max(hold_end_ms), running_ms, pass * 2 + GRACE))
 }
 
 /// Returns the running time at which the oldest chunk reaches the retention age, if it ever does.
@@ -121,7 +157,7 @@ fn expiry_ms(stream: &Stream) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use pyramid_protocol::pb::stored::v1::command::Command;
-    use pyramid_protocol::pb::stored::v1::{EpochStart, UseKek};
+    use pyramid_protocol::pb::stored::v1::{EpochStart, Erase, UseKek};
     use pyramid_state::fixture::{
         ORDERS, TestLog, commit, create, delete, key_stored, op, seal, trim,
     };
@@ -178,6 +214,22 @@ mod tests {
             let ms = minutes * 60_000;
             assert_eq!([counts(&log, ms - 1), counts(&log, ms)], [before, after]);
         }
+    }
+
+    #[test]
+    fn erasure_is_overdue_after_two_passes() {
+        let mut log = log_with_deletions();
+        log.command(Command::Erase(Erase {
+            stream_id: ORDERS,
+            next_offset: 2,
+            key_digests: vec![vec![1_u8; 16].into()],
+            ..Default::default()
+        }));
+        // Each pass has a second for the only chunk.
+        let ms = (2 * (6 + 186 + 4) + 30) * 60_000 + 2_000;
+        let count = |ms| OverdueDeletions::of(&log.state, &SETTINGS, None, ms).erasures;
+        assert_eq!([ms - 1, ms].map(count), [0, 1]);
+        assert!(!is_erasure_overdue(log.orders(), &SETTINGS, 1, ms));
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! [`ChunkMemory`] is the memory budget that the shipper, the compactor and the checkpointer share.
+//! [`ChunkMemory`] is the memory budget that the tasks share for chunks and snapshots.
 
 use std::sync::Arc;
 
+use pyramid_protocol::pb::stored::v1::ChunkRef;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::objects::settings::CHUNK_MEMORY_FACTOR;
@@ -11,6 +12,9 @@ const BUILD_BYTES_MIN: u64 = 2 << 20;
 
 /// The memory overhead of each batch while a chunk is built.
 const BATCH_BYTES: u64 = 128;
+
+/// The size of the smallest encoded batch in bytes.
+const BATCH_BYTES_MIN: u64 = 20;
 
 /// The memory budget for chunks and for the snapshot that is being published. One permit is one byte.
 ///
@@ -32,6 +36,21 @@ pub(crate) struct ChunkContent {
     pub(crate) record_bytes: u64,
     /// An upper bound on the number of batches.
     pub(crate) batches_max: u64,
+}
+
+impl ChunkContent {
+    /// Returns the content of a chunk that is built from stored ones.
+    pub(crate) fn of(sources: &[ChunkRef]) -> Self {
+        let record_bytes = sources.iter().map(|it| it.plain_bytes).sum();
+        let records: u64 = sources
+            .iter()
+            .map(|it| it.next_offset - it.base_offset)
+            .sum();
+        Self {
+            record_bytes,
+            batches_max: records.min(record_bytes / BATCH_BYTES_MIN),
+        }
+    }
 }
 
 /// The memory of one chunk or snapshot. Dropping it frees the memory.

@@ -217,6 +217,8 @@ impl ShipperHandle {
                 Duration::ZERO
             } else if Some(barrier) < self.rotated_index(state)
                 || barrier < recorded.key_object_replaced_index
+                // Even after the barrier has passed, a returning member needs a snapshot to purge.
+                || state.scrub_index().is_some()
                 || state
                     .all_deleting()
                     .any(|(_, it)| it.had_records() && barrier < it.index)

@@ -2,8 +2,8 @@
 //! when the term ends.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::log::appender::Leadership;
 use crate::objects::context::archive_progress::ArchiveProgress;
+use crate::objects::context::erasure_status::ErasureStatus;
 use crate::objects::context::snapshot_retention::SnapshotRetention;
 use crate::objects::ownership::{BucketParts, Ownership};
 
@@ -40,6 +41,10 @@ pub(crate) struct LeaderPeriod {
     pub(crate) abandoned_epochs: Mutex<BTreeSet<u64>>,
     /// Since when the pruner has been trying to complete a round.
     pub(crate) pruning_since: Mutex<Option<Instant>>,
+    /// The status of each erasing stream that the eraser has visited.
+    pub(crate) erasures: Mutex<BTreeMap<StreamId, ErasureStatus>>,
+    /// The running time at which the hold after a recovery ends, for callers that cannot read State.
+    pub(crate) hold_end_ms: OnceLock<u64>,
 }
 
 /// Whether objects of abandoned histories are being kept. `None` means that the first search for
@@ -79,6 +84,8 @@ impl LeaderPeriod {
             abandoned: Mutex::default(),
             abandoned_epochs: Mutex::default(),
             pruning_since: Mutex::default(),
+            erasures: Mutex::default(),
+            hold_end_ms: OnceLock::new(),
         }
     }
 
@@ -161,6 +168,11 @@ impl ShipErrors {
         let is_lasting =
             latest - first >= UPLOAD_FAULT_AFTER && latest.elapsed() < UPLOAD_FAULT_TTL;
         self.upload.clone().filter(|_| is_lasting)
+    }
+
+    /// Returns whether the last check of the store has failed, or uploads have for a while.
+    pub(crate) fn is_store_failing(&self) -> bool {
+        self.store.is_some() || self.lasting_upload_error().is_some()
     }
 
     /// Records the result of an object store check. Returns whether the availability has changed.

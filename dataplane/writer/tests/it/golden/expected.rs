@@ -62,6 +62,7 @@ pub(super) struct Record {
     /// The value is `text`, followed by this many dots.
     pub(super) text: String,
     pub(super) dots: usize,
+    pub(super) erased: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -211,6 +212,7 @@ impl Record {
                 })
                 .collect(),
             key: self.key.clone().into(),
+            erased: self.erased,
         }
     }
 }

@@ -196,6 +196,7 @@ async fn single() -> GoldenWriter {
     Box::pin(append_in_every_way(&mut expected, &mut writer)).await;
     Box::pin(subscribe(&mut expected, &mut writer, &member)).await;
     Box::pin(remove_records(&mut expected, &mut writer, &member)).await;
+    Box::pin(erase_records(&mut expected, &mut writer, &member)).await;
     Box::pin(compact_and_rotate(
         &mut expected,
         &mut writer,
@@ -395,6 +396,19 @@ async fn remove_records(expected: &mut Expected, writer: &mut Writer, member: &M
     expected.stream("closed-ä").closed = true;
 
     expected.create_and_delete(writer, "deleted").await;
+}
+
+/// Leaves a complete erasure, its rewritten chunk, and a later record with the erased key.
+async fn erase_records(expected: &mut Expected, writer: &mut Writer, member: &Member) {
+    expected.declare(writer, "erased", |_| {}).await;
+    expected.append(writer, "erased", 10).await;
+    expected.seal(writer, "erased").await;
+    expected.erase(writer, "erased", "customer-0", 3).await;
+    wait_for_state(member, "the erasure", |state| {
+        !stream(state, "erased").is_erasing()
+    })
+    .await;
+    expected.ship(writer, "erased", 1).await;
 }
 
 /// Leaves a merged chunk, and two pages. The first is partly trimmed, and the second has chunks of

@@ -315,6 +315,31 @@ impl Expected {
         self.stream(name).trim(first_offset);
     }
 
+    /// Erases the records with this key, and the one at this offset.
+    pub(super) async fn erase(&mut self, writer: &mut Writer, name: &str, key: &str, offset: u64) {
+        let request = pb::EraseRequest {
+            stream: name.into(),
+            end: Some(writer.position(name, self.streams[name].next_offset).await),
+            keys: vec![key.to_owned().into()],
+            ranges: vec![pb::OffsetRange {
+                base_offset: offset,
+                next_offset: offset + 1,
+            }],
+            reason: "request 1".into(),
+        };
+        writer.calls.erase(request).await.unwrap();
+        for record in &mut self.stream(name).records {
+            if record.key == key || record.offset == offset {
+                *record = Record {
+                    offset: record.offset,
+                    time_ms: record.time_ms,
+                    erased: true,
+                    ..Record::default()
+                };
+            }
+        }
+    }
+
     /// Creates a stream, ships a record, and deletes the stream.
     pub(super) async fn create_and_delete(&mut self, writer: &mut Writer, name: &str) {
         self.declare(writer, name, |_| {}).await;

@@ -22,6 +22,7 @@ use super::{
     ALLOW_LOSS, TAKE_OVER, abandoned_ranges, archive, archived, open, recover, replacement_machine,
     snapshots, source, with_copy_of_store,
 };
+use crate::eraser::{erase, wait_for_completion, wait_for_status};
 use crate::harness::{CLUSTER, Writer, append, eventually, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
@@ -47,7 +48,7 @@ pub(super) async fn discard(writer: &mut Writer, epoch: u64) -> Result<(), tonic
 }
 
 /// Returns the salvaged records as `OFFSET=VALUE`.
-async fn salvage(
+pub(super) async fn salvage(
     machine: &Machine,
     name: &str,
     epoch: u64,
@@ -189,6 +190,26 @@ async fn tail_of_an_ancestor_is_kept_until_it_is_discarded() {
     assert_eq!(chunk_count(&west), 0);
     assert!(writer.get_info().await.keks[0].unused);
     wait_for_metric(&writer, OVERDUE, 0.0).await;
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn erasure_waits_until_an_abandoned_tail_is_discarded() {
+    let (mut east, mut old, mut west) = two_regions().await;
+    old.ship("a", "shipped").await;
+    archived(&old, &east.store).await;
+    east.kill(old).await;
+    let (_, mut writer) = fail_over(&mut west).await;
+    replicate(&east, &west, |_| true);
+    erase(&writer, &[], &[0]).await;
+    wait_for_status(&writer, "hold").await;
+    sleep(Duration::from_mins(1)).await;
+    wait_for_status(&writer, "abandoned").await;
+    discard(&mut writer, 0).await.unwrap();
+    wait_for_completion(&writer).await;
+    assert_eq!(chunk_count(&west), 1);
+    let oldest = names().parse_archive(&archive(&west.store)[0]).unwrap();
+    assert_ne!(oldest.epoch, 0);
     writer.stop().await;
 }
 

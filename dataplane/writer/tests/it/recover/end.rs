@@ -353,9 +353,11 @@ async fn export_has_the_retained_records_of_a_deleted_stream() {
     );
     let message =
         "the deletion of stream a is undone, and any records from offset 4 on are left out";
+    let erasures = "going back before the deletion of stream a may undo erasures: repeat those since \
+                    the recovered time";
     assert_eq!(
         plan(&machine, until(time_ms)).await.unwrap().warnings,
-        [undone(Some("a"), message)]
+        [undone(Some("a"), message), undone(Some("a"), erasures)]
     );
     let refusal = export(&machine, "a", TAKE_OVER).await;
     assert!(

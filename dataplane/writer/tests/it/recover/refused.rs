@@ -207,7 +207,9 @@ async fn rolled_back_volume_reuses_offsets_only_in_a_new_epoch() {
 
     let writer = start_refused(&machine).await;
     assert_ne!(continue_from(&writer, false).await.error, "");
-    assert_eq!(continue_from(&writer, true).await.error, "");
+    let summary = continue_from(&writer, true).await;
+    let loss = "--allow-loss may undo erasures: repeat those that this volume has missed";
+    assert_eq!((&*summary.error, &*summary.streams[0].loss), ("", loss));
     writer.stop().await;
     assert_continues(&machine, &["0"], 1).await;
 }

@@ -14,7 +14,7 @@ use pyramid_storage::{MemoryStore, ObjectStore};
 use pyramid_writer::recover::{Loss, Recovery};
 use pyramid_writer::task::Task::{self, Archiver};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::archive::{LONG_INTERVAL, set_drained};
 use super::end::{export, plan};
@@ -23,6 +23,7 @@ use super::{
     RecoveryFaults, TAKE_OVER, TASKS, archive, archived, open, recover, replacement_machine,
     snapshots, stream_summaries, with_copy_of_store,
 };
+use crate::erase::erase_keys;
 use crate::harness::{CLUSTER, POLL_INTERVAL, Writer, wait_until};
 use crate::machine::Machine;
 use crate::ops::scrape;
@@ -310,10 +311,43 @@ async fn no_snapshot_and_no_purge_passes_a_gap() {
     writer.stop().await;
 }
 
+/// No object shows that the upload has finished, although the erasure was acknowledged.
+#[tokio::test(start_paused = true)]
+async fn erasure_after_a_seemingly_unfinished_upload_warns() {
+    let (mut machine, mut writer, link) = start(Link::default(), MEMORY_BYTES).await;
+    let earlier_count = archive(&machine.store).len();
+    // A held round lets the second erasure get into the middle of the next one.
+    link.held.send_replace(vec![0, 2]);
+    for (key, numbers) in [("ann", 0..6), ("bob", 6..10)] {
+        let erasing = timeout(Duration::from_millis(500), erase_keys(&writer, &[key])).await;
+        assert!(erasing.is_err());
+        for number in numbers {
+            writer.append("a", &[&record(number)]).await;
+        }
+    }
+    set_drained(&mut writer, true).await;
+    for held in [vec![2], vec![]] {
+        link.held.send_replace(held);
+        sleep(Duration::from_secs(1)).await;
+    }
+    machine.kill(writer).await;
+    // Only the last object of the round shows that the delayed one was stored.
+    let objects = archive(&machine.store);
+    machine.store.lose(&objects[earlier_count + 2]);
+    machine.store.lose(objects.last().unwrap());
+    let report = plan(&machine, TAKE_OVER).await.unwrap();
+    let message = "an unfinished upload may undo erasures: repeat those since the recovered time";
+    assert!(
+        matches!(&report.warnings[..], [only] if only.message == message),
+        "{report:?}"
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn unfinished_upload_is_no_missing_object() {
     let (mut machine, writer) = with_gap().await;
     machine.kill(writer).await;
+    assert!(plan(&machine, TAKE_OVER).await.unwrap().warnings.is_empty());
     let verified = verify(&machine, SAMPLE).await;
     assert_eq!((verified.findings, verified.notes.len()), (vec![], 2));
     assert_eq!(

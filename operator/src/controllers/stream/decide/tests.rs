@@ -3,7 +3,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::controllers::cache::declarations::{DeclarationState, StreamStats};
+use crate::controllers::cache::declarations::DeclarationState;
+use crate::controllers::cache::stream_stats::StreamStats;
 use crate::writer_client::AdminError;
 
 const WRITER_YAML: &str = "

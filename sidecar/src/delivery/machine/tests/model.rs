@@ -61,7 +61,7 @@ pub(super) enum Kind {
     Good,
     /// The application rejects the record.
     Poison,
-    /// The record belongs to another shard, if there is one.
+    /// The record belongs to another shard, or is erased.
     Foreign,
 }
 
@@ -297,7 +297,6 @@ impl Model {
         let stream = &mut self.stream;
         let len = index(stream.end().offset);
         match incident {
-            Incident::Append(Kind::Foreign) if !self.delivery.has_siblings() => {}
             Incident::Append(kind) => {
                 stream.epochs.last_mut().unwrap().push(stream.kinds.len());
                 stream.kinds.push(kind);

@@ -64,7 +64,7 @@ const CHUNKS_PER_STREAM_MAX: usize = 32;
 /// The memory of a chunk besides its object: its futures, and the buffers of its connection.
 const CHUNK_OVERHEAD_BYTES: u64 = 128 << 10;
 
-/// Stores chunks during one term, for the shipper and the compactor.
+/// Stores chunks during one term, for the shipper, the compactor and the eraser.
 pub(crate) struct ChunkUploader {
     pub(crate) wal: Wal,
     pub(crate) chunks: ChunkStore,
@@ -561,7 +561,7 @@ impl ChunkUploader {
     }
 
     /// Stores a chunk, and reads its head back. The caller checks the ownership before the commit.
-    pub(crate) async fn put(&self, encrypted: &EncryptedChunk) -> Result<(), Error> {
+    async fn put(&self, encrypted: &EncryptedChunk) -> Result<(), Error> {
         let store = &self.chunks.store;
         store
             .put(
@@ -578,6 +578,39 @@ impl ChunkUploader {
         encrypted
             .verify_read_back(&head.bytes, head.total_len)
             .map_err(Error::Damaged)
+    }
+
+    /// Returns the last applied log index, which is the intent of a replacement.
+    pub(crate) fn applied_index(&self) -> u64 {
+        self.handle
+            .view
+            .read(|state, _| state.applied().map_or(0, |at| at.index))
+    }
+
+    /// Stores a chunk that is to replace others.
+    pub(crate) async fn put_replacement(&self, encrypted: &EncryptedChunk) -> Result<(), Error> {
+        self.period
+            .ownership
+            .claim()
+            .await
+            .map_err(Error::Ownership)?;
+        within_timeout(encrypted.chunk_ref().total_len, self.put(encrypted)).await?
+    }
+
+    /// Confirms the ownership, and commits a change of the index.
+    pub(crate) async fn commit_replacement(
+        &self,
+        command: stored::ChunksReplaced,
+    ) -> Result<(), Error> {
+        let is_page = command.page.is_some();
+        self.period
+            .ownership
+            .check_before_commit()
+            .await
+            .map_err(Error::Ownership)?;
+        self.command(Command::ChunksReplaced(command)).await?;
+        self.metrics.pages_stored.inc_by(is_page.into());
+        Ok(())
     }
 
     async fn commit(&self, commit: stored::ChunkCommitted) -> Result<(), Error> {

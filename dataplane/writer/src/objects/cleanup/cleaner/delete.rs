@@ -219,7 +219,7 @@ impl ObjectDeleter {
     /// the others are still deleted and the error is returned at the end. What has become garbage
     /// after the log index `due_upto` is spared, and so is a stream that was deleted since the
     /// listing. Returns the number of deleted objects.
-    pub(super) async fn delete_objects(
+    pub(crate) async fn delete_objects(
         &self,
         keys: Vec<ObjectKey>,
         due_upto: u64,
@@ -274,7 +274,7 @@ impl ObjectDeleter {
     }
 
     /// See [`abandoned::classify`].
-    pub(super) async fn classify(
+    pub(crate) async fn classify(
         &self,
         state: &State,
         keys: Vec<ObjectKey>,
@@ -312,7 +312,7 @@ impl ObjectDeleter {
 
     /// Verifies ownership of the bucket. This prevents deleting another Writer's objects, and
     /// mistaking the wrong store for one that has lost the chunks.
-    pub(super) async fn check_bucket(&self) -> Result<(), Error> {
+    pub(crate) async fn check_bucket(&self) -> Result<(), Error> {
         within_timeout(0, self.period.ownership.check())
             .await?
             .map_err(Error::Ownership)

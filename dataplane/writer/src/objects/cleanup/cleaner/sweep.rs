@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::stored::v1::{LossesChecked, LostRange, SweepAdvanced};
+use pyramid_protocol::pb::stored::v1::{ChunksReplaced, LossesChecked, LostRange, SweepAdvanced};
 use pyramid_state::{State, Stream};
 use pyramid_storage::{ObjectKey, ObjectNames};
 use tokio::sync::Semaphore;
@@ -470,7 +470,11 @@ impl ObjectCleaner {
             .handle
             .view
             .read(|state, _| state.next_index().saturating_sub(1));
-        let command = chunks.replacement(stream, content, intent, entropy).await?;
+        // The replacements may have records that were erased since.
+        let command = ChunksReplaced {
+            is_repair: true,
+            ..chunks.replacement(stream, content, intent, entropy).await?
+        };
         self.sweep.orphan_age.postpone(stream.id);
         self.deleter
             .commit(Command::ChunksReplaced(command))

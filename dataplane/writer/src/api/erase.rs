@@ -1,0 +1,240 @@
+//! `Writer.Erase` and `Writer.ListErasures`. See `docs/decisions/0065-erasure.md`.
+//!
+//! Only the digests of the keys leave this module. No refusal quotes a key.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use pyramid_protocol::Position;
+use pyramid_protocol::limits::{
+    ERASURE_REASON_BYTES_MAX, ERASURE_SELECTORS_MAX, ERASURES_PER_PAGE_MAX, KEY_BYTES_MAX,
+    PENDING_ERASURES_MAX,
+};
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_state::{AppendRefusal, ControlOutcome};
+use pyramid_storage::KeyDigester;
+use tokio::time::sleep;
+
+use crate::api::condition::in_current_epoch;
+use crate::api::read::key_digester;
+use crate::api::streams::{charge_command, parse_name, resolve, unexpected_outcome};
+use crate::member::permissions::{Caller, Permission};
+use crate::member::refusals::bad_request;
+use crate::member::{Member, refusals};
+
+/// Erasures ask for an archive round only at multiples of this running time, so that any number of
+/// them causes few uploads.
+const ARCHIVE_SLOT_MS: u64 = 250;
+
+/// How long a call waits for that round. It ends before a client gives up its attempt.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(super) async fn erase(
+    member: &Member,
+    caller: &Caller,
+    request: pb::EraseRequest,
+) -> Result<pb::EraseResponse, Refusal> {
+    let name = parse_name(&request.stream)?;
+    member.ensure_leader().await?;
+    let stream_id = request.end.map(|end| end.stream_id);
+    let stream = resolve(member, caller, Permission::Manage, &name, stream_id)?;
+    let end = request.end.and_then(|end| Position::try_from(end).ok());
+    let end = end.ok_or_else(|| {
+        bad_request("an erasure needs `end`; set it to the end of the stream, from GetStream")
+    })?;
+    check_selectors(&request, end.offset.get())?;
+    check_reason(&request)?;
+    let end = member.view.read(|state, _| {
+        if state.drained_index().is_some() {
+            return Err(refusals::refusal(AppendRefusal::Drained));
+        }
+        in_current_epoch("the erasure's end", end, &stream, state)
+    })?;
+    let digester = key_digester(member, &stream)?;
+    // A waiting call must not keep an old version of the stream in memory.
+    drop(stream);
+    let allowance = member.allowances.of(caller);
+    let command = allowance
+        .appends
+        .run(move || to_command(request, end, digester))
+        .await;
+    let repeated = member
+        .view
+        .read(|state, _| state.stream(end.stream_id)?.erasures.clone())
+        .and_then(|erasures| erasures.repeated_by(&command));
+    let id = if let Some(id) = repeated {
+        id
+    } else {
+        charge_command(member, caller)?;
+        allowance.charge_wal(command.encoded_len(), member.usage())?;
+        let outcome = member.command_of(caller, Command::Erase(command)).await?;
+        let ControlOutcome::Erased { id } = outcome else {
+            return Err(unexpected_outcome(&outcome));
+        };
+        id
+    };
+    wait_until_archived(member, id).await?;
+    Ok(pb::EraseResponse { id })
+}
+
+fn check_selectors(request: &pb::EraseRequest, end: u64) -> Result<(), Refusal> {
+    let count = request.keys.len() + request.ranges.len();
+    if !(1..=ERASURE_SELECTORS_MAX).contains(&count) {
+        return Err(bad_request(format!(
+            "an erasure must have 1 to {ERASURE_SELECTORS_MAX} keys and ranges, not {count}; \
+             split a larger one"
+        )));
+    }
+    if request
+        .keys
+        .iter()
+        .any(|key| key.is_empty() || key.len() > KEY_BYTES_MAX)
+    {
+        return Err(bad_request(format!(
+            "a key must be 1 to {KEY_BYTES_MAX} bytes long; erase records without a key by offset"
+        )));
+    }
+    for range in &request.ranges {
+        if range.base_offset >= range.next_offset || range.next_offset > end {
+            return Err(bad_request(format!(
+                "cannot erase the offsets {} to {} (exclusive); choose at least one offset, and \
+                 only offsets below {end}",
+                range.base_offset, range.next_offset
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a reason that must be neither stored nor logged.
+pub(super) fn check_reason(request: &pb::EraseRequest) -> Result<(), Refusal> {
+    let reason = &request.reason;
+    if reason.len() > ERASURE_REASON_BYTES_MAX || reason.contains(char::is_control) {
+        return Err(bad_request(format!(
+            "the reason must have at most {ERASURE_REASON_BYTES_MAX} bytes, and no control \
+             characters"
+        )));
+    }
+    if request.has_key_in_reason() {
+        return Err(bad_request(
+            "the reason contains one of the keys, but it is stored and logged; refer to a ticket \
+             instead",
+        ));
+    }
+    Ok(())
+}
+
+fn to_command(
+    request: pb::EraseRequest,
+    end: Position,
+    mut digester: KeyDigester,
+) -> stored::Erase {
+    let digest = |key: &Bytes| Bytes::copy_from_slice(&digester.digest(key));
+    let range = |it: &pb::OffsetRange| stored::OffsetRange {
+        base_offset: it.base_offset,
+        next_offset: it.next_offset,
+    };
+    stored::Erase {
+        stream_id: end.stream_id.get(),
+        epoch: end.epoch,
+        next_offset: end.offset.get(),
+        key_digests: request.keys.iter().map(digest).collect(),
+        ranges: request.ranges.iter().map(range).collect(),
+        reason: request.reason,
+    }
+}
+
+/// Waits until a confirmed archive round has the entry at `index`. A retry waits for the same entry,
+/// so it succeeds even if every round takes longer than a call.
+async fn wait_until_archived(member: &Member, index: u64) -> Result<(), Refusal> {
+    let shipper = &member.shipper;
+    let is_confirmed = || {
+        shipper
+            .archived_ends()
+            .is_some_and(|it| it.next_index() > index)
+    };
+    let running_ms = member.appender.running_ms().unwrap_or(0);
+    sleep(Duration::from_millis(
+        ARCHIVE_SLOT_MS - running_ms % ARCHIVE_SLOT_MS,
+    ))
+    .await;
+    if is_confirmed() || shipper.archive_now(ARCHIVE_TIMEOUT).await {
+        return Ok(());
+    }
+    Err(Refusal::unknown(
+        Reason::Unavailable,
+        "the erasure is in effect, but not archived, so a recovery could undo it; repeat it, and \
+         check the Writer's object store if this persists",
+    ))
+}
+
+pub(super) async fn list(
+    member: &Member,
+    caller: &Caller,
+    request: &pb::ListErasuresRequest,
+) -> Result<pb::ListErasuresResponse, Refusal> {
+    let name = parse_name(&request.stream)?;
+    member.ensure_readable().await?;
+    let allowance = member.allowances.of(caller);
+    let _turn = allowance.steps.take_for(PENDING_ERASURES_MAX).await;
+    let stream = resolve(member, caller, Permission::Manage, &name, None)?;
+    let receipts = stream.erasures.iter().flat_map(|it| it.receipts());
+    Ok(page(stream.id.get(), receipts, request.after_id))
+}
+
+fn page<'a>(
+    stream_id: u64,
+    receipts: impl Iterator<Item = &'a stored::ErasureReceipt>,
+    after_id: u64,
+) -> pb::ListErasuresResponse {
+    let mut receipts: Vec<_> = receipts.filter(|it| it.id > after_id).collect();
+    receipts.sort_by_key(|it| it.id);
+    // A receipt that a recovery has adopted can have the id of a later one. The next page would
+    // skip the second of them, so no page ends between the two.
+    let first_omitted = receipts.get(ERASURES_PER_PAGE_MAX).map(|it| it.id);
+    let listed = receipts
+        .into_iter()
+        .take_while(|it| Some(it.id) != first_omitted);
+    let erasures = listed.map(|it| pb::Erasure {
+        id: it.id,
+        end: Some(pb::Position {
+            stream_id,
+            epoch: it.epoch,
+            offset: it.next_offset,
+        }),
+        reason: it.reason.clone(),
+        requested_time_ms: it.requested_time_ms,
+        completed_time_ms: it.completed_time_ms,
+    });
+    pb::ListErasuresResponse {
+        erasures: erasures.collect(),
+        more: first_omitted.is_some(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_is_sorted_and_keeps_equal_ids_together() {
+        let full = ERASURES_PER_PAGE_MAX as u64;
+        let list = |extra: Option<u64>, after_id| {
+            let receipt = |id| stored::ErasureReceipt {
+                id,
+                ..Default::default()
+            };
+            let receipts: Vec<_> = extra.into_iter().chain(1..=full).map(receipt).collect();
+            let page = page(7, receipts.iter(), after_id);
+            let ids: Vec<_> = page.erasures.iter().map(|it| it.id).collect();
+            (ids, page.more)
+        };
+        assert_eq!(list(None, 0), (Vec::from_iter(1..=full), false));
+        assert_eq!(list(Some(full + 1), 0), (Vec::from_iter(1..=full), true));
+        assert_eq!(list(Some(full), 0), (Vec::from_iter(1..full), true));
+        assert_eq!(list(Some(full), full - 1), (vec![full, full], false));
+    }
+}

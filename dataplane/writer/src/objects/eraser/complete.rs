@@ -1,0 +1,204 @@
+//! Ends a pass: lists the objects of a stream, and deletes the chunks that still have erased records.
+//!
+//! These are replaced and trimmed chunks, the sources of merges, and failed uploads. The cleaner
+//! deletes them too, but later, and it gives up on one that the store refuses to delete.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use pyramid_protocol::pb::stored::v1::ErasureCompleted;
+use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::{Offset, StreamId};
+use pyramid_state::{ControlRefusal, Erasures, Extent as _, State, Stream};
+use pyramid_storage::chunk::{self, Chunk};
+use pyramid_storage::object_names::ChunkName;
+use pyramid_storage::{ObjectKey, object_store};
+
+use super::plan::{STEP_CHUNKS_MAX, StepBudget};
+use super::scan::SearchOutcome;
+use super::{Eraser, StepError};
+use crate::objects::cleanup::abandoned::ObjectClass;
+use crate::objects::cleanup::gaps::HEAD_BYTES_MAX;
+use crate::objects::context::erasure_status::ErasureStatus;
+use crate::objects::context::error::Error;
+use crate::objects::store::index::{self, READS_MAX, sections};
+
+impl Eraser {
+    /// Checks the next objects after `listed` and advances it. After the last one, it completes the
+    /// pass. `erasures` must be those for which all waits have ended.
+    pub(super) async fn complete(
+        &self,
+        id: StreamId,
+        erasures: &Erasures,
+        listed: &mut Option<(u64, ObjectKey)>,
+    ) -> Result<(), StepError> {
+        let store = &self.uploader.chunks;
+        let revision = erasures.revision;
+        listed.take_if(|it| it.0 != revision);
+        let (_, after) =
+            listed.get_or_insert((revision, store.names.before_offset(id, Offset::START)));
+        // Another store would list nothing.
+        self.deleter.check_bucket().await?;
+        let listing = store.list_after(id, after).await?;
+        // State is read after the listing, so it has the key of every listed chunk.
+        let state = self.uploader.handle.view.read(|state, _| state.clone());
+        let stream = state
+            .stream(id)
+            .filter(|it| {
+                it.erasures
+                    .as_ref()
+                    .is_some_and(|it| it.revision == revision)
+            })
+            .ok_or(Error::Refused(ControlRefusal::IndexChanged))?;
+        // A snapshot may still need a chunk that only the requests of the next pass affect.
+        let rules = Arc::new(Erasures {
+            enforced: erasures.enforced.clone(),
+            ..Erasures::default()
+        });
+        let mut scanned = ScannedChunks::default();
+        let mut budget = StepBudget::new(STEP_CHUNKS_MAX);
+        for object in listing.objects {
+            if let Some(name) = store.names.parse_chunk(&object.key) {
+                if name.base_offset.get() >= scanned.next_offset {
+                    scanned = self.scanned_chunks(stream, name.base_offset.get()).await?;
+                }
+                if !scanned.keys.contains(&object.key) {
+                    if !budget.admit(object.len) {
+                        return Ok(());
+                    }
+                    match Box::pin(self.delete_if_affected(&state, stream, &rules, name)).await {
+                        Err(StepError::Failed(Error::Store(object_store::Error::Refused {
+                            ..
+                        }))) => {
+                            return Err(StepError::Blocked(ErasureStatus::Refused(object.key)));
+                        }
+                        deleted => deleted?,
+                    }
+                }
+            }
+            *after = object.key;
+        }
+        if listing.more {
+            return Ok(());
+        }
+        let stream_id = id.get();
+        let completed = ErasureCompleted {
+            stream_id,
+            revision,
+        };
+        self.uploader
+            .command(Command::ErasureCompleted(completed))
+            .await?;
+        let requests = erasures.pass.as_ref().map_or(0, |it| it.request_count);
+        tracing::info!(stream = %stream.name, requests, "completed an erasure");
+        Ok(())
+    }
+
+    /// Reads the first section of the index from `offset` on.
+    async fn scanned_chunks(&self, stream: &Stream, offset: u64) -> Result<ScannedChunks, Error> {
+        let store = &self.uploader.chunks;
+        let section = sections(stream, offset..u64::MAX).next();
+        let Some(section) = section else {
+            return Ok(ScannedChunks::default());
+        };
+        let mut chunks = match store.read_section(stream, &section).await {
+            Err(index::Error::LostPage { .. }) => Vec::new(),
+            read => read?,
+        };
+        // The scan may have skipped the others.
+        chunks.retain(|it| {
+            it.next_offset > stream.first.get()
+                && !stream.has_loss(&it.offsets())
+                && !chunk::is_placeholder(it)
+        });
+        Ok(ScannedChunks {
+            keys: chunks
+                .iter()
+                .map(|it| store.names.chunk_of(stream.id, it))
+                .collect(),
+            next_offset: section.offsets().end,
+        })
+    }
+
+    /// Succeeds only if a listed chunk has no erased record, or has been deleted.
+    async fn delete_if_affected(
+        &self,
+        state: &State,
+        stream: &Stream,
+        rules: &Arc<Erasures>,
+        name: ChunkName,
+    ) -> Result<(), StepError> {
+        let key = self.uploader.chunks.names.chunk(&name);
+        let mut classified = self.deleter.classify(state, vec![key.clone()]).await?;
+        let class = classified.pop().map_or(ObjectClass::Unreadable, |it| it.1);
+        let due_upto = match class {
+            ObjectClass::Abandoned(_) => return Err(StepError::Blocked(ErasureStatus::Abandoned)),
+            ObjectClass::Unreadable => return Err(StepError::Blocked(ErasureStatus::Refused(key))),
+            // The other history may have the same keys at any offset.
+            ObjectClass::Discarded => Some(u64::MAX),
+            ObjectClass::Deletable => match self.search_listed(stream, rules, name).await? {
+                SearchOutcome::Clean => return Ok(()),
+                // No State since the end of the scan refers to it, and no older snapshot is left.
+                SearchOutcome::Affected(..) => Some(u64::MAX),
+                // Its content is unknown, so it must be an orphan that can no longer be committed.
+                SearchOutcome::Lost => state
+                    .snapshot()
+                    .is_some_and(|it| name.intent <= it.index)
+                    .then_some(0),
+            },
+        };
+        if let Some(due_upto) = due_upto
+            && self
+                .deleter
+                .delete_objects(vec![key.clone()], due_upto)
+                .await?
+                > 0
+        {
+            return Ok(());
+        }
+        // The cleaner may have deleted it since the listing, which the next one confirms.
+        if self.uploader.chunks.get(&key, 1).await?.is_none() {
+            return Err(Error::Refused(ControlRefusal::IndexChanged).into());
+        }
+        Err(StepError::Blocked(ErasureStatus::Spared(key)))
+    }
+
+    /// Searches a chunk without a reference. Its authenticated head limits how much is read.
+    async fn search_listed(
+        &self,
+        stream: &Stream,
+        rules: &Arc<Erasures>,
+        name: ChunkName,
+    ) -> Result<SearchOutcome, Error> {
+        let store = &self.uploader.chunks;
+        let key = store.names.chunk(&name);
+        // The name does not show where the chunk ends.
+        if !rules.may_select(&(name.base_offset.get()..u64::MAX)) {
+            return Ok(SearchOutcome::Clean);
+        }
+        let stream_key = store.stream_key(stream).map_err(Error::Key)?;
+        for _ in 0..READS_MAX {
+            let head = store.get_bytes(&key, HEAD_BYTES_MAX).await?;
+            let found = Chunk::open("", &stream_key, &head)
+                .ok()
+                .and_then(|it| it.to_ref(&head, name.r))
+                .filter(|it| store.names.chunk_of(stream.id, it) == key);
+            match found {
+                Some(it) if rules.may_select(&it.offsets()) => {
+                    return self.search(stream, rules, &it).await;
+                }
+                Some(_) => return Ok(SearchOutcome::Clean),
+                None => {}
+            }
+        }
+        Ok(SearchOutcome::Lost)
+    }
+}
+
+/// The chunks of one section that the scan has proved to have no erased record.
+#[derive(Default)]
+struct ScannedChunks {
+    keys: BTreeSet<ObjectKey>,
+    /// The end of the section.
+    next_offset: u64,
+}

@@ -1,0 +1,251 @@
+//! Applies the later erasures of a recovered history, and warns of those that may be undone.
+//!
+//! The erasures of another history are never applied. It may have been a trial in a copy of the
+//! bucket, and nothing brings an erased record back.
+
+use std::collections::BTreeSet;
+
+use pyramid_protocol::{Batch, Offset, StreamId};
+use pyramid_state::{ErasureRules, State, Stream};
+use pyramid_storage::{KeyDigester, StreamKey};
+
+use super::abandoned::is_outage;
+use super::history::History;
+use super::report::UndoneChange;
+use super::scan::{ArchiveReader, BucketScanner};
+use super::types::Error;
+use crate::objects::cleanup::abandoned::archive_from;
+
+/// The stream, the epoch and the log index of an erasure.
+type ErasureId = (StreamId, u64, u64);
+
+/// Adds the erasures of `later` States to the final one of a recovery, to which no entry may be
+/// applied afterwards. Returns the names of the streams that have gained any.
+pub(super) fn adopt<'a>(
+    state: &mut State,
+    later: impl IntoIterator<Item = &'a State>,
+) -> BTreeSet<String> {
+    let mut ids = Vec::new();
+    for other in later {
+        if other.applied() != state.applied() {
+            ids.extend(state.adopt_erasures(other));
+        }
+    }
+    let streams = ids.into_iter().filter_map(|id| state.stream(id));
+    streams.map(|it| it.name.to_string()).collect()
+}
+
+/// Warns of the streams of `state` for which `newest` has dropped rules along with their records, or
+/// has rules for offsets at which it may have other records.
+pub(super) fn forgotten(state: &State, newest: &State) -> Vec<UndoneChange> {
+    let last_completed = |stream: &Stream| Some(stream.erasures.as_ref()?.completed.last()?.id);
+    let warnings = state.streams_by_name("", None).filter_map(|stream| {
+        let change = match newest.stream(stream.id) {
+            None => "deletion",
+            // Only the completion of a pass drops the rules for trimmed records.
+            Some(later)
+                if later.index_start() > stream.index_start()
+                    && last_completed(later) != last_completed(stream) =>
+            {
+                "trim"
+            }
+            Some(later) if may_erase_unshared(later, state.epoch(), stream.next) => "recovery",
+            Some(_) => return None,
+        };
+        let name = stream.name.as_str();
+        let cause = format!("going back before the {change} of stream {name}");
+        Some(UndoneChange::later_erasures(Some(name), &cause))
+    });
+    warnings.collect()
+}
+
+/// Returns whether `later` has rules below `next` that [`adopt`] leaves out for a State of `epoch`.
+/// A survivor keeps records beyond its safe offset, so they may be the same ones.
+fn may_erase_unshared(later: &Stream, epoch: u64, next: Offset) -> bool {
+    let safe = later.safe_since(epoch).filter(|safe| *safe < next);
+    safe.zip(later.erasures.as_ref())
+        .is_some_and(|(safe, erasures)| erasures.may_select(&(safe.get()..next.get())))
+}
+
+/// Warns of each other epoch that may have erasures which `state` lacks. `only` names the one stream
+/// that counts.
+pub(super) async fn of_other_epochs(
+    scanner: &BucketScanner,
+    history: &History,
+    state: &State,
+    only: Option<&str>,
+) -> Result<Vec<UndoneChange>, Error> {
+    let known = erasure_ids(state);
+    let wanted: BTreeSet<StreamId> = state
+        .streams()
+        .filter(|it| only.is_none_or(|name| it.name.as_str() == name))
+        .map(|it| it.id)
+        .collect();
+    let mut warnings = Vec::new();
+    for epoch in history.owners.epochs() {
+        let Some(index) = state.abandoned_index(epoch) else {
+            continue;
+        };
+        let may_lack_any = match Box::pin(read_ids(scanner, epoch, index, &wanted)).await {
+            Ok(Some(found)) => found.difference(&known).any(|(id, ..)| wanted.contains(id)),
+            Err(error) if is_outage(&error) => return Err(error),
+            Ok(None) | Err(_) => true,
+        };
+        if may_lack_any {
+            let cause = format!("leaving out changes of epoch {epoch}");
+            warnings.push(UndoneChange::erasures(None, &cause, "those of that epoch"));
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns at least the erasures that `epoch` has logged from `index` on, or `None` if one of its
+/// archive objects cannot be opened, or is missing although it was stored. It also returns `None` if
+/// its snapshot has deleted one of the `wanted` streams, and with it the receipts.
+async fn read_ids(
+    scanner: &BucketScanner,
+    epoch: u64,
+    index: u64,
+    wanted: &BTreeSet<StreamId>,
+) -> Result<Option<BTreeSet<ErasureId>>, Error> {
+    let snapshot = scanner.newest_snapshot(epoch, index).await?;
+    if let Some(state) = &snapshot
+        && wanted
+            .iter()
+            .any(|id| state.is_id_used(*id) && state.stream(*id).is_none())
+    {
+        return Ok(None);
+    }
+    let mut found = snapshot.as_ref().map(erasure_ids).unwrap_or_default();
+    let mut next = snapshot.map_or(index, |it| it.next_index());
+    let objects = archive_from(&scanner.chunks, epoch, next).await;
+    let mut reader = ArchiveReader::outlines(scanner, objects.map_err(Error::Store)?);
+    while let Some(read) = reader.next().await? {
+        let Some(archive) = read.opened.ok().filter(|it| it.unconfirmed_index <= next) else {
+            return Ok(None);
+        };
+        if archive.name.first <= next {
+            next = next.max(archive.name.last.saturating_add(1));
+        }
+        for (index, erase) in archive.erasures() {
+            found.extend(StreamId::new(erase.stream_id).map(|id| (id, erase.epoch, index)));
+        }
+    }
+    Ok(Some(found))
+}
+
+fn erasure_ids(state: &State) -> BTreeSet<ErasureId> {
+    let mut ids = BTreeSet::new();
+    for stream in state.streams() {
+        let receipts = stream.erasures.iter().flat_map(|it| it.receipts());
+        ids.extend(receipts.map(|it| (stream.id, it.epoch, it.id)));
+    }
+    ids
+}
+
+/// Returns the rules of all erasures of a stream.
+pub(super) fn rules_of(stream: &Stream) -> ErasureRules {
+    let erasures = stream.erasures.as_ref();
+    erasures.map(|it| it.all_rules()).unwrap_or_default()
+}
+
+/// Wraps `visit`, so that it gets placeholders for the records that `rules` select. Without the
+/// stream's key, only the rules for offsets apply.
+pub(super) fn masking<E: From<Error>>(
+    rules: &ErasureRules,
+    key: Option<&StreamKey>,
+    mut visit: impl FnMut(&Batch) -> Result<(), E>,
+) -> impl FnMut(&Batch) -> Result<(), E> {
+    let mut digester = key.map(|key| Box::new(KeyDigester::new(key)));
+    move |batch: &Batch| {
+        let digest = |key: &[u8]| {
+            digester
+                .as_mut()
+                .map(|it| it.digest(key))
+                .unwrap_or_default()
+        };
+        let erased = rules.erase(batch, digest);
+        let erased = erased.map_err(|error| Error::Changed(error.to_string()))?;
+        visit(erased.as_ref().unwrap_or(batch))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pyramid_protocol::pb::stored::v1::{self as stored, command::Command};
+    use pyramid_state::fixture::{ORDERS, TestLog, commit, epoch, key_stored, seal, trim};
+
+    use super::*;
+
+    fn accept(log: &mut TestLog, command: Command) {
+        log.control(command).command_result().unwrap();
+    }
+
+    fn erase_below(log: &mut TestLog, next_offset: u64) {
+        let erase = stored::Erase {
+            stream_id: ORDERS,
+            epoch: log.state.epoch(),
+            next_offset,
+            key_digests: vec![vec![1_u8; 16].into()],
+            ..Default::default()
+        };
+        accept(log, Command::Erase(erase));
+    }
+
+    fn warning(change: &str) -> UndoneChange {
+        let cause = format!("going back before the {change} of stream orders");
+        UndoneChange::later_erasures(Some("orders"), &cause)
+    }
+
+    #[test]
+    fn undone_trim_warns_once_its_rules_are_forgotten() {
+        let stream_id = ORDERS;
+        let mut log = TestLog::with_orders(10);
+        accept(&mut log, key_stored(ORDERS, 1));
+        let intent = log.next_id().index;
+        accept(&mut log, seal(ORDERS, 0, 10));
+        accept(
+            &mut log,
+            Command::ChunkCommitted(commit(intent, 0, 10, (0, 0))),
+        );
+        let earlier = log.state.clone();
+        erase_below(&mut log, 10);
+        for command in [
+            trim(ORDERS, 10),
+            Command::StartErasurePass(stored::StartErasurePass { stream_id }),
+            Command::ErasureScanned(stored::ErasureScanned {
+                stream_id,
+                revision: 1,
+                next_offset: 10,
+            }),
+            Command::ErasureCompleted(stored::ErasureCompleted {
+                stream_id,
+                revision: 1,
+            }),
+        ] {
+            assert!(forgotten(&earlier, &log.state).is_empty());
+            accept(&mut log, command);
+        }
+        assert_eq!(forgotten(&earlier, &log.state), [warning("trim")]);
+    }
+
+    #[test]
+    fn erasure_beyond_a_survivors_safe_offset_warns() {
+        let mut log = TestLog::with_orders(10);
+        let earlier = log.state.clone();
+        let start = stored::StartEpoch {
+            epoch: epoch(1),
+            incarnation: vec![1_u8; 16].into(),
+            streams: vec![stored::UncertainStream {
+                stream_id: ORDERS,
+                safe_offset: 7,
+            }],
+            fork_index: None,
+        };
+        accept(&mut log, Command::StartEpoch(start));
+        erase_below(&mut log, 7);
+        assert!(forgotten(&earlier, &log.state).is_empty());
+        erase_below(&mut log, 8);
+        assert_eq!(forgotten(&earlier, &log.state), [warning("recovery")]);
+    }
+}
