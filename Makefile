@@ -128,6 +128,7 @@ examples: tools $(PYTHON) ## build the sample application and the producer in Py
 	cd docs/examples/orders-go && PATH="$(CONDA)/bin:$$PATH" go generate && \
 		CGO_ENABLED=0 go build -o $(CURDIR)/.tools/orders-go && \
 		CGO_ENABLED=0 go build -o $(CURDIR)/.tools/orders-go-produce ./produce
+	CGO_ENABLED=0 go build -C docs/examples/receivers -o $(CURDIR)/.tools/receiver-go
 
 examples-all: examples $(NODEJS)/installed ## also build the TypeScript and Java samples; needs Maven
 	$(require_maven)

@@ -15,7 +15,7 @@ updates:
       actions:
         patterns: ["*"]
   - package-ecosystem: gomod
-    directory: /docs/examples/orders-go
+    directories: [/docs/examples/orders-go, /docs/examples/receivers]
     schedule: {interval: monthly}
     groups:
       go-example:

@@ -133,7 +133,12 @@ pub const ID_MAX: i64 = (1 << 53) - 1;
     validation = Rule::new(format!(
         "!has(self.streams) || self.streams.size() * self.delivery.shards <= {STREAMS_MAX}"
     ))
-    .message("the number of streams times delivery.shards must be at most 1024")
+    .message("the number of streams times delivery.shards must be at most 1024"),
+    validation = Rule::new(
+        "self.delivery.guarantee != 'AtLeastOnce' || \
+         (self.delivery.mode == 'Exclusive' && self.target.protocol == 'HTTP')"
+    )
+    .message("delivery.guarantee AtLeastOnce needs delivery.mode Exclusive and target.protocol HTTP")
 )]
 pub struct SubscriptionSpec {
     /// Selects between 1 and 64 Streams by name. All Streams of a Subscription must be bound to the
@@ -151,7 +156,8 @@ pub struct SubscriptionSpec {
     /// later. It never selects the Stream in onReject.parkTo.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream_selector: Option<LabelSelector>,
-    /// Where delivery starts in a Stream for which the application has no stored offset. Immutable.
+    /// Where delivery starts in a Stream for which the application has no stored offset. With
+    /// AtLeastOnce, a Subscription that is recreated within 7 days continues instead. Immutable.
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf").message("startFrom is immutable"))]
     pub start_from: StartFrom,
@@ -394,6 +400,12 @@ pub struct Delivery {
     #[serde(default)]
     #[x_kube(validation = Rule::new("self == oldSelf").message("delivery.mode is immutable"))]
     pub mode: DeliveryMode,
+    /// With ExactlyOnce, the application stores its position in its own database. With AtLeastOnce,
+    /// Pyramid stores it, and posts each record as a CloudEvent, which a status of 2xx acknowledges.
+    /// AtLeastOnce needs the mode Exclusive and target.protocol HTTP. Immutable.
+    #[serde(default)]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("delivery.guarantee is immutable"))]
+    pub guarantee: Guarantee,
     /// Divides the records of each Stream by key into this many shards, which are delivered in
     /// parallel, each in order. One of 1, 2, 4, 8, 16, 32 and 64. It can be raised at any time, but
     /// never lowered. Multiplied by the number of Streams, it must be at most 1024.
@@ -413,11 +425,12 @@ pub struct Delivery {
     pub archived_only: bool,
     /// How long the application may take to handle one push, in seconds. After a timeout, the next
     /// push has half as many records. For a single record the timeout grows instead, up to 5
-    /// minutes.
+    /// minutes. With AtLeastOnce, it applies to each request.
     #[serde(default = "default_push_timeout")]
     #[schemars(range(min = 1, max = 3600))]
     pub push_timeout_seconds: i32,
-    /// The maximum number of records in one push. A push over HTTP never has more than 4096.
+    /// The maximum number of records in one push. A push over HTTP never has more than 4096. With
+    /// AtLeastOnce, it is the number of records per shard that a crash can repeat, at most 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1_000_000))]
     pub max_push_records: Option<i32>,
@@ -432,6 +445,7 @@ impl Default for Delivery {
     fn default() -> Self {
         Self {
             mode: DeliveryMode::default(),
+            guarantee: Guarantee::default(),
             shards: default_shards(),
             archived_only: false,
             push_timeout_seconds: default_push_timeout(),
@@ -459,6 +473,16 @@ pub enum DeliveryMode {
     Exclusive,
 }
 
+/// Determines who stores the position, and therefore whether a record can take effect twice.
+#[derive(JsonSchema, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Guarantee {
+    /// The application stores the position together with the effects of the records.
+    #[default]
+    ExactlyOnce,
+    /// The Writer stores the position after the application has acknowledged the records.
+    AtLeastOnce,
+}
+
 /// The application endpoint.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[x_kube(
@@ -474,8 +498,9 @@ pub struct Target {
             .message("ports 7410 and 7411 are reserved for the pusher")
     )]
     pub port: i32,
-    /// GRPC calls the service pyramid.v1.Consumer, and HTTP posts JSON. Use a port that listens only
-    /// on loopback, because anyone who reaches the handler can forge records.
+    /// GRPC calls the service pyramid.v1.Consumer, and HTTP posts JSON, or CloudEvents with
+    /// AtLeastOnce. Use a port that listens only on loopback, because anyone who reaches the handler
+    /// can forge records.
     #[serde(default)]
     pub protocol: Protocol,
     /// The path of the HTTP handler. Defaults to /.
@@ -499,7 +524,7 @@ pub enum Protocol {
     /// The gRPC service pyramid.v1.Consumer.
     #[default]
     Grpc,
-    /// JSON over HTTP/1.1.
+    /// JSON or CloudEvents over HTTP/1.1.
     Http,
 }
 

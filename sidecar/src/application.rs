@@ -1,10 +1,15 @@
-//! The client for an application's push handler, over [`grpc`] or [`http`].
+//! The client for an application's push handler, over [`grpc`] or [`http`]. For an at-least-once
+//! subscription, the [`adapter`] is that handler.
 
+pub(crate) mod adapter;
 pub(crate) mod cursor_request;
+mod event;
 mod grpc;
 pub(crate) mod http;
 pub(crate) mod negotiation;
+mod position_store;
 pub(crate) mod push_size;
+pub(crate) mod store_pacer;
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,6 +19,7 @@ use std::time::Duration;
 use axum::http::Uri;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pyramid_client::Client;
 pub use pyramid_protocol::bootstrap::PushLimits;
 use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1 as pb;
@@ -95,7 +101,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// The reason why a push got no valid response. All of these errors are retried.
+/// The reason why a push got no valid response. All but [`Error::PositionsLost`] are retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The application is not listening.
@@ -138,7 +144,30 @@ pub enum Error {
     /// A batch was corrupted in memory, and must be read again.
     #[error("the push is corrupt and was not sent")]
     Corrupt,
+    /// The request for one record of an at-least-once subscription timed out.
+    #[error(
+        "the application at {address} did not respond within {deadline:?}; check what is \
+         blocking it, or raise the Subscription's spec.delivery.pushTimeoutSeconds"
+    )]
+    RequestTimeout { address: String, deadline: Duration },
+    /// The endpoint of an at-least-once subscription has asked for a later attempt.
+    #[error("the application at {address} is not ready, and returned {status}: {message}")]
+    NotReady {
+        address: String,
+        status: String,
+        message: String,
+        retry_after: Duration,
+    },
+    /// The Writer has not read or stored a position. This says nothing about the application.
+    #[error("{0}")]
+    Writer(String),
+    /// The stream was rebuilt without the positions of its at-least-once subscriptions.
+    #[error("the Writer has lost the subscription's positions; run `pyramid sub replay`")]
+    PositionsLost,
 }
+
+/// The response to a push, or the reason why there is none.
+pub(crate) type SendResult = Result<pb::PushResponse, Error>;
 
 /// The reason why a push got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,8 +186,12 @@ impl From<&Error> for PushFailure {
             Error::Unreachable { .. }
             | Error::Disconnected { .. }
             | Error::OtherProtocol { .. } => Self::Unreachable,
-            Error::Timeout { .. } => Self::Timeout,
-            Error::Failed { .. } | Error::Corrupt => Self::Failed,
+            Error::Timeout { .. } | Error::RequestTimeout { .. } => Self::Timeout,
+            Error::Failed { .. }
+            | Error::Corrupt
+            | Error::NotReady { .. }
+            | Error::Writer(_)
+            | Error::PositionsLost => Self::Failed,
         }
     }
 }
@@ -200,6 +233,8 @@ pub struct ApplicationClient {
     request_limit: Arc<Mutex<RequestLimit>>,
     /// The only permit for a trial of the request limit.
     trial: Arc<Semaphore>,
+    /// The Writer that has the positions, if the subscription is at-least-once.
+    writer: Option<Client>,
 }
 
 #[derive(Clone, Debug)]
@@ -240,7 +275,25 @@ impl ApplicationClient {
             disconnects,
             request_limit,
             trial,
+            writer: None,
         })
+    }
+
+    /// Returns a client whose [`Self::push`] is answered by `writer`, if that is set. Records must then
+    /// be pushed to an [`adapter::Adapter`].
+    pub(crate) fn with_positions_in(&self, writer: Option<Client>) -> Self {
+        Self {
+            writer,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the transport of an HTTP application.
+    pub(crate) fn http(&self) -> Option<&HttpClient> {
+        match &self.transport {
+            Transport::Http(client) => Some(client.as_ref()),
+            Transport::Grpc(_) => None,
+        }
     }
 
     /// Returns a counter of lost connections. After each loss, the application may be a new process
@@ -289,6 +342,10 @@ impl ApplicationClient {
         request: pb::PushRequest,
         deadline: Duration,
     ) -> Result<pb::PushResponse, Error> {
+        if let Some(writer) = &self.writer {
+            let result = Box::pin(position_store::handle(writer, request)).await;
+            return result.map(response_with);
+        }
         self.send(self.encode(request, deadline)?, deadline).await
     }
 
@@ -376,6 +433,12 @@ impl ApplicationClient {
             address: self.target.to_string(),
             deadline,
         })?
+    }
+}
+
+fn response_with(result: PushResult) -> pb::PushResponse {
+    pb::PushResponse {
+        result: Some(result),
     }
 }
 

@@ -13,12 +13,14 @@
 //! certificate, and the [`routes`] are built from both. [`graceful_stop`] stops pushes before the pod
 //! terminates.
 //!
-//! The pusher deliberately stores no state. After a restart, it queries the application.
+//! The pusher deliberately stores no state. After a restart, it queries the application, or the
+//! Writer if the subscription is at-least-once.
 
 pub mod application;
 pub mod config;
 mod delivery;
 mod error;
+mod event_attributes;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod graceful_stop;

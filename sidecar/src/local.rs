@@ -493,6 +493,27 @@ impl Writer for LocalService {
         Err(unsupported_call())
     }
 
+    async fn get_position(
+        &self,
+        _request: Request<pb::GetPositionRequest>,
+    ) -> Result<Response<pb::GetPositionResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn store_position(
+        &self,
+        _request: Request<pb::StorePositionRequest>,
+    ) -> Result<Response<pb::StorePositionResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn replay(
+        &self,
+        _request: Request<pb::ReplayRequest>,
+    ) -> Result<Response<pb::ReplayResponse>, Status> {
+        Err(unsupported_call())
+    }
+
     async fn list_streams(
         &self,
         _request: Request<pb::ListStreamsRequest>,

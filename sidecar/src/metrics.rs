@@ -13,9 +13,9 @@ use pyramid_telemetry::metrics::{
 };
 use tokio::sync::watch;
 
-use crate::application::PushFailure;
 use crate::application::cursor_request::{self, Reply};
 use crate::application::negotiation::PushOutcome;
+use crate::application::{self, PushFailure};
 use crate::routes::Routes;
 use crate::status::{RetryCause, StatusBoard};
 
@@ -66,6 +66,7 @@ fn retry_label(cause: RetryCause) -> &'static str {
         RetryCause::NotReady => PushOutcome::NotReady.text(),
         RetryCause::Invalid => PushOutcome::Invalid.text(),
         RetryCause::Parking => "parking",
+        RetryCause::Writer => "writer",
     }
 }
 
@@ -141,6 +142,9 @@ impl Metrics {
             Ok(Reply::Stored(_)) => PushOutcome::WrongOffset,
             Err(cursor_request::Error::NotReady) => PushOutcome::NotReady,
             Err(cursor_request::Error::Violation(_)) => PushOutcome::Invalid,
+            Err(cursor_request::Error::Application(
+                application::Error::Writer(_) | application::Error::PositionsLost,
+            )) => return,
             Err(cursor_request::Error::Application(error)) => {
                 self.push_failures.inc(error.into());
                 return;

@@ -57,6 +57,13 @@ pub(crate) struct PushStatus {
     pub(crate) parked_time_ms: u64,
 }
 
+impl PushStatus {
+    fn waits_for_position(&self) -> bool {
+        let failed = self.failed_push.as_ref();
+        failed.is_some_and(|it| it.cause == RetryCause::Writer)
+    }
+}
+
 /// A status with the times from which stalls are detected.
 #[derive(Debug, Default)]
 struct Entry {
@@ -136,6 +143,8 @@ pub(crate) enum RetryCause {
     Invalid,
     /// The copy of a rejected record could not be appended, or is not archived in time.
     Parking,
+    /// The Writer has not read or stored the position of an at-least-once subscription.
+    Writer,
 }
 
 /// A push that failed, other than a position check.
@@ -255,6 +264,10 @@ impl StatusBoard {
         let state = entry.status.state;
         let is_retrying = state == PushState::Retrying;
         let is_busy = is_retrying || matches!(state, PushState::Asking | PushState::Pushing);
+        if before.waits_for_position() && !entry.status.waits_for_position() {
+            // The Writer moves leases by this time, so its own outage must not count.
+            entry.retrying_since = None;
+        }
         entry.retrying_since = is_retrying.then(|| entry.retrying_since.unwrap_or(now));
         if entry.busy_since.is_none() {
             entry.longest_wait = None;
@@ -494,6 +507,19 @@ impl StatusBoard {
         link.map_or(0, |link| link.epoch.load(Ordering::Acquire))
     }
 
+    /// Records whether the Writer has the positions of a subscription.
+    pub(crate) fn set_at_least_once(&self, subscription: &str, at_least_once: bool) {
+        if let Some(link) = self.0.links.get(subscription) {
+            link.is_at_least_once
+                .store(at_least_once, Ordering::Release);
+        }
+    }
+
+    pub(crate) fn is_at_least_once(&self, subscription: &str) -> bool {
+        let link = self.0.links.get(subscription);
+        link.is_some_and(|link| link.is_at_least_once.load(Ordering::Acquire))
+    }
+
     /// Records that the assignment was applied, so all its streams are on the board.
     pub(crate) fn assignment_applied(&self, subscription: &str, number: u64) {
         if let Some(link) = self.0.links.get(subscription) {
@@ -588,6 +614,7 @@ struct AttachmentState {
     was_assigned: AtomicBool,
     /// The epoch in the last assignment.
     epoch: AtomicU64,
+    is_at_least_once: AtomicBool,
     report_requests: Notify,
     mismatches: watch::Sender<u64>,
     /// When the position of one of its streams last changed.
@@ -689,6 +716,31 @@ mod tests {
             retrying,
             [(0, 0), (3_000, 8), (6_000, 4), (0, 0), (3_000, 1)]
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outage_of_the_writer_is_not_added_to_that_of_the_endpoint() {
+        let subscription: Arc<str> = "s".into();
+        let board = StatusBoard::new([Arc::clone(&subscription)]);
+        let key = SubscribedStream::whole(&subscription, "a");
+        for (cause, expected_ms) in [
+            (RetryCause::Writer, 3_000_u64),
+            (RetryCause::Writer, 6_000),
+            (RetryCause::NotReady, 3_000),
+            (RetryCause::Push(PushFailure::Failed), 6_000),
+        ] {
+            board.update(&key, |status| {
+                status.state = PushState::Retrying;
+                status.failed_push = Some(FailedPush {
+                    first_offset: Offset::START,
+                    cause,
+                    error: expected_ms.to_string(),
+                    record_fails: false,
+                });
+            });
+            tokio::time::advance(Duration::from_secs(3)).await;
+            assert_eq!(board.all().remove(0).report.retrying_ms, expected_ms);
+        }
     }
 
     #[tokio::test(start_paused = true)]

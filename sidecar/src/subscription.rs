@@ -17,6 +17,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::ApplicationClient;
+use crate::application::store_pacer::StorePacer;
 use crate::config::Timing;
 use crate::delivery::application_health::HealthMonitor;
 use crate::delivery::context::WorkerContext;
@@ -154,6 +155,7 @@ impl SubscriptionTask {
             retry_slots: Arc::clone(&self.retry_slots),
             push_budget: self.push_budget.clone(),
             checks: CheckSchedule::new(self.timing.check_gap),
+            store_pacer: StorePacer::default(),
             faults: FaultLog::default(),
             application_health,
             timing: self.timing,
@@ -192,6 +194,12 @@ struct RunningWorker {
     lease: watch::Sender<Lease>,
     group: Arc<ShardGroup>,
     stop: CancellationToken,
+}
+
+impl RunningWorker {
+    fn is_outdated(&self, settings: &StreamSettings) -> bool {
+        settings.needs_restart(&self.settings.borrow())
+    }
 }
 
 impl WorkerSet {
@@ -249,7 +257,8 @@ impl WorkerSet {
             ..
         } = assigned;
         let push_timeout = self.shared.timing.push_timeout;
-        let unsupported = unsupported_reason(assignment);
+        let is_http = self.shared.application.http().is_some();
+        let unsupported = unsupported_reason(assignment, is_http);
         let mut wanted = BTreeMap::new();
         let mut skips = BTreeMap::new();
         for assigned in &assignment.streams {
@@ -281,6 +290,11 @@ impl WorkerSet {
         });
         for (cursor, wanted) in wanted {
             match (wanted, self.running.get(&cursor)) {
+                // The next worker starts when this one has exited.
+                (Some((settings, _)), Some(running)) if running.is_outdated(&settings) => {
+                    running.stop.cancel();
+                    running.lease.send_replace(Lease::Absent);
+                }
                 (Some((settings, lease)), Some(running)) => {
                     if **running.settings.borrow() != settings {
                         running.settings.send_replace(Arc::new(settings));
@@ -315,14 +329,17 @@ impl WorkerSet {
         self.shared.board.update(&self.key(&cursor), |status| {
             status.state = PushState::Asking;
         });
-        let (settings, settings_rx) = watch::channel(Arc::new(settings));
         let (lease, lease_rx) = watch::channel(lease);
         let stop = stop.child_token();
         let is_sibling = |other: &Cursor| {
             other.stream == cursor.stream && other.shard.count() == cursor.shard.count()
         };
-        let sibling = self.running.iter().find(|(other, _)| is_sibling(other));
+        let sibling = self
+            .running
+            .iter()
+            .find(|(other, running)| is_sibling(other) && !running.is_outdated(&settings));
         let group = sibling.map_or_else(Arc::default, |(_, running)| Arc::clone(&running.group));
+        let (settings, settings_rx) = watch::channel(Arc::new(settings));
         let worker = StreamWorker::new(
             Arc::clone(&self.shared),
             self.key(&cursor),

@@ -17,4 +17,5 @@ spec:
     position: Earliest
   delivery:
     mode: Broadcast
+    guarantee: ExactlyOnce
     pushTimeoutSeconds: 60

@@ -105,6 +105,23 @@ impl AdminConnection {
         }
     }
 
+    /// Works like [`Self::call`], but repeats the request only if it is known to have had no effect.
+    async fn call_at_most_once<R: Clone, T, F: Future<Output = Result<T, Status>>>(
+        &mut self,
+        request: R,
+        attempt: impl Fn(AdminClient<Channel>, R) -> F,
+    ) -> anyhow::Result<T> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let result = attempt(self.rpc.clone(), request.clone()).await;
+            let refusal = result.as_ref().err().map(Refusal::from_status);
+            let refusal = refusal.filter(|it| it.effect() == pb::Effect::NoEffect);
+            if !self.should_retry(refusal.as_ref(), deadline).await? {
+                return result.map_err(status_error);
+            }
+        }
+    }
+
     /// Looks for a new leader and returns whether the refused request should be sent to it.
     async fn should_retry(
         &mut self,
@@ -435,16 +452,22 @@ impl AdminConnection {
             cluster_id,
             request,
         };
-        let deadline = Instant::now() + RETRY_TIMEOUT;
-        loop {
-            let result = self.rpc.change_cursors(request.clone()).await;
-            // Repeating a change that took effect would move back a cursor that has advanced since.
-            let refusal = result.as_ref().err().map(Refusal::from_status);
-            let refusal = refusal.filter(|it| it.effect() == pb::Effect::NoEffect);
-            if !self.should_retry(refusal.as_ref(), deadline).await? {
-                return Ok(result.map_err(status_error)?.into_inner().changed);
-            }
-        }
+        // Repeating a change that took effect would move back a cursor that has advanced since.
+        let changed = self.call_at_most_once(request, |mut rpc, it| async move {
+            rpc.change_cursors(it).await
+        });
+        Ok(changed.await?.into_inner().changed)
+    }
+
+    /// Moves an at-least-once subscription back, and returns the number of shards that have moved.
+    pub(crate) async fn replay(&mut self, request: pb::ReplayRequest) -> anyhow::Result<u32> {
+        let request = pb::AdminReplayRequest {
+            cluster_id: self.cluster_id.clone(),
+            request: Some(request),
+        };
+        let moved =
+            self.call_at_most_once(request, |mut rpc, it| async move { rpc.replay(it).await });
+        Ok(moved.await?.into_inner().moved_shards)
     }
 
     /// Deletes a stream and returns the number of its objects that remain in the object store.

@@ -69,7 +69,7 @@ pub(crate) struct Args {
 
 const HELP_HEADING: &str = "Kubernetes options";
 /// The service account that exists in every namespace. The `pyramid-use` role covers only this one.
-const DEFAULT_ACCOUNT: &str = "default";
+pub(crate) const DEFAULT_ACCOUNT: &str = "default";
 
 /// A client for one namespace of a cluster, acting as one service account.
 #[derive(Clone)]

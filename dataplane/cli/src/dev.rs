@@ -1023,8 +1023,8 @@ mod tests {
                 only_dev.push(flag);
             }
         }
-        let expected = "allow-host archived-only as-replica console-port expose filename namespace \
-                        park-max-in-a-row park-to pusher-ops-listen replicas subscribe target";
+        let expected = "allow-host archived-only as-replica at-least-once console-port expose filename \
+                        namespace park-max-in-a-row park-to pusher-ops-listen replicas subscribe target";
         assert_eq!(only_dev.join(" "), expected);
     }
 

@@ -408,6 +408,11 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
     lines.push(drain_line(report).to_owned());
     if report.index.is_none() {
         lines.push(format!("Cursors are lost too, so {}.", cursor::LOST_ADVICE));
+        lines.push(
+            "An at-least-once subscription of these streams halts until `pyramid sub replay` sets \
+             its start."
+                .to_owned(),
+        );
     }
     if report.unchecked_chunks > 0 {
         let count = pluralize(report.unchecked_chunks, "chunk");

@@ -1,8 +1,8 @@
 //! `pyramid sub`: shows subscriptions and their lag, and gets an application past a bad record.
 //!
-//! The commands are in [`status`], [`halted`], [`skip`] and [`manage`]. They work on the [`model`]
-//! through a [`client`], which uses either the Admin service of a [`writer`] or the Subscription
-//! objects of a cluster.
+//! The commands are in [`status`], [`halted`], [`skip`], [`replay`] and [`manage`]. They work on the
+//! [`model`] through a [`client`], which uses either the Admin service of a [`writer`] or the
+//! Subscription objects of a cluster.
 
 mod client;
 mod halted;
@@ -12,6 +12,7 @@ mod moves;
 #[cfg(feature = "kubernetes")]
 mod objects;
 mod record;
+mod replay;
 mod skip;
 mod status;
 pub(crate) mod writer;
@@ -58,6 +59,8 @@ enum Command {
     Move(skip::MoveArgs),
     /// Remove a skip or a move from a subscription.
     Unskip(skip::UnskipArgs),
+    /// Deliver records again to an at-least-once subscription.
+    Replay(replay::ReplayArgs),
     /// Stop delivery until `pyramid sub resume`.
     Pause(manage::PauseArgs),
     /// Continue delivery after `pyramid sub pause`.
@@ -81,6 +84,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Skip(args) => Box::pin(skip::skip(args, backend, output)).await,
         Command::Move(args) => Box::pin(skip::move_position(args, backend, output)).await,
         Command::Unskip(args) => skip::unskip(args, backend, output).await,
+        Command::Replay(args) => Box::pin(replay::run(args, backend, output)).await,
         Command::Pause(args) => manage::set_paused(&args.name, true, backend, output).await,
         Command::Resume(args) => manage::set_paused(&args.name, false, backend, output).await,
         Command::Scale(args) => manage::scale(args, backend, output).await,

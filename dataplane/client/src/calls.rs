@@ -175,6 +175,54 @@ impl Client {
         .await
     }
 
+    /// Returns a position of an at-least-once subscription. This call is only for Pyramid's own
+    /// programs, like [`Client::store_position`] and [`Client::replay`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time.
+    pub async fn get_position(
+        &self,
+        request: pb::GetPositionRequest,
+    ) -> Result<pb::GetPositionResponse, Error> {
+        self.call(request, |mut grpc, request| async move {
+            grpc.get_position(request).await
+        })
+        .await
+    }
+
+    /// Compares a position of an at-least-once subscription, and advances it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time. A retry after a lost
+    /// response gets `WRONG_CURSOR` if the first attempt has succeeded.
+    pub async fn store_position(
+        &self,
+        request: pb::StorePositionRequest,
+    ) -> Result<pb::StorePositionResponse, Error> {
+        self.call(request, |mut grpc, request| async move {
+            grpc.store_position(request).await
+        })
+        .await
+    }
+
+    /// Moves the positions of an at-least-once subscription in one stream back.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time. A replay whose effect is
+    /// unknown is not resent, because that could deliver its records once more.
+    pub async fn replay(&self, request: pb::ReplayRequest) -> Result<pb::ReplayResponse, Error> {
+        // Find the leader first, because a failed connection leaves the effect of a call unknown.
+        let stream = request.stream.clone();
+        self.get_stream(pb::GetStreamRequest { stream }).await?;
+        self.call_with(false, request, |mut grpc, it| async move {
+            grpc.replay(it).await
+        })
+        .await
+    }
+
     /// Accepts the known losses of a stream. Requires the `manage` permission.
     ///
     /// # Errors

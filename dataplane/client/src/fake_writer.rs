@@ -11,6 +11,7 @@
     reason = "this is test code"
 )]
 
+mod positions;
 pub mod service;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -33,6 +34,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+pub use self::positions::FakePositions;
 use self::service::FakeWriterService;
 use crate::fake_network;
 
@@ -176,6 +178,8 @@ pub struct FakeWriterState {
     pub hellos: BTreeMap<String, pb::AttachHello>,
     /// The number of currently attached pushers.
     pub attached: usize,
+    /// The positions of at-least-once subscriptions.
+    pub positions: FakePositions,
     last_id: u64,
 }
 

@@ -133,6 +133,14 @@ pub const CURSOR_OTHERS_MAX: usize = SHARDS_MAX as usize;
 /// The maximum number of cursors in a response of `ListCursors`.
 pub const CURSORS_PER_PAGE_MAX: usize = 128;
 
+/// The maximum number of records that a shard of an at-least-once subscription delivers before its
+/// position is stored. A crash repeats no more than these.
+pub const UNSTORED_RECORDS_MAX: u32 = 100;
+
+/// How long the positions of an at-least-once subscription are kept after it was deleted or has
+/// stopped listing their stream, in milliseconds of running time.
+pub const UNUSED_POSITIONS_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
+
 /// The maximum number of keys and offset ranges in one erasure.
 pub const ERASURE_SELECTORS_MAX: usize = 1000;
 

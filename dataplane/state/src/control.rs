@@ -71,6 +71,8 @@ impl State {
                     .for_each(|it| self.remember_positions(it));
                 Ok(ControlOutcome::PositionsRemembered)
             }
+            Command::StorePosition(command) => self.store_position(command),
+            Command::Replay(command) => self.replay(at, command, change),
             Command::SetFeatureLevel(command) => self.set_feature_level(command, change),
             Command::SetIncarnation(command) => self.set_incarnation(command),
             Command::UseKek(command) => self.use_kek(at, command),
@@ -184,6 +186,7 @@ impl State {
             safe_offsets: Vec::new(),
             losses: Vec::new(),
             erasures: None,
+            has_lost_positions: false,
         });
         *change = Some(StateChange::StreamCreated {
             stream_id: id,
@@ -485,6 +488,13 @@ impl State {
                     "the number of shards cannot be lowered; run fewer Pods",
                 ));
             }
+            if existing_object.uid == new_object.uid
+                && subscription.at_least_once != existing.at_least_once
+            {
+                return Err(invalid(
+                    "the guarantee cannot be changed; create another subscription",
+                ));
+            }
             if **existing == *subscription {
                 return Ok(ControlOutcome::SubscriptionPut);
             }
@@ -492,6 +502,8 @@ impl State {
             return Err(ControlRefusal::NotFound);
         }
         Arc::make_mut(&mut self.subscriptions).insert(subscription.clone());
+        self.acknowledged
+            .declare(name, Some(subscription), self.running_ms);
         *change = Some(StateChange::Subscription { name: name.clone() });
         Ok(ControlOutcome::SubscriptionPut)
     }
@@ -505,6 +517,8 @@ impl State {
             return Err(ControlRefusal::NotFound);
         }
         Arc::make_mut(&mut self.subscriptions).remove(&command.name);
+        self.acknowledged
+            .declare(&command.name, None, self.running_ms);
         *change = Some(StateChange::Subscription {
             name: command.name.clone(),
         });
@@ -630,6 +644,9 @@ pub(super) fn check_subscription(subscription: &stored::Subscription) -> Result<
         }
     }
     match stored::DeliveryMode::try_from(subscription.mode) {
+        Ok(stored::DeliveryMode::Broadcast) if subscription.at_least_once => Err(invalid(
+            "at-least-once delivery requires the mode Exclusive",
+        )),
         Ok(stored::DeliveryMode::Broadcast | stored::DeliveryMode::Exclusive) => Ok(()),
         Ok(stored::DeliveryMode::Unspecified) | Err(_) => Err(invalid("invalid delivery mode")),
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, StreamId, StreamName};
 
+use super::acknowledged::Acknowledged;
 use super::stream::{DeletingStream, Stream, StreamScan, StreamShards};
 use super::subscriptions::Subscriptions;
 
@@ -49,6 +50,7 @@ pub struct State {
     pub(super) streams: StreamShards,
     pub(super) subscriptions: Arc<Subscriptions>,
     pub(super) positions: Arc<Positions>,
+    pub(super) acknowledged: Acknowledged,
     pub(super) snapshot: Option<Arc<stored::SnapshotDescriptor>>,
     pub(super) window: Arc<stored::RecoveryWindow>,
     pub(super) incarnation: Option<Incarnation>,
@@ -80,6 +82,7 @@ impl Default for State {
             streams: StreamShards::default(),
             subscriptions: Arc::default(),
             positions: Arc::default(),
+            acknowledged: Acknowledged::default(),
             snapshot: None,
             window: Arc::default(),
             incarnation: None,

@@ -153,8 +153,38 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
         digest_after: vec![1; 32].into(),
     };
     command(&mut state, Command::ChunkCommitted(committed));
+    subscribe(&mut state);
     state
 });
+
+/// Adds an at-least-once subscription with positions.
+fn subscribe(state: &mut State) {
+    let subscription = Some(stored::Subscription {
+        object: crate::fixture::object(1),
+        name: "s".into(),
+        streams: vec!["orders".into()],
+        start_from: stored::StartFrom::Earliest.into(),
+        mode: stored::DeliveryMode::Exclusive.into(),
+        at_least_once: true,
+        ..Default::default()
+    });
+    let put = stored::PutSubscription {
+        subscription,
+        expected: None,
+    };
+    command(state, Command::PutSubscription(put));
+    let start = stored::StorePosition {
+        subscription: "s".into(),
+        stream: "orders".into(),
+        next: Some(stored::Position {
+            stream_id: ORDERS,
+            epoch: 0,
+            offset: 5,
+        }),
+        ..Default::default()
+    };
+    command(state, Command::StorePosition(start));
+}
 
 fn command(state: &mut State, command: Command) {
     let stamp = next_stamp(state, Stamp::default());

@@ -25,12 +25,15 @@ impl State {
         self.streams.size().memory_bytes
             + self.streams.deleted().range_count() * ID_RANGE_BYTES
             + self.subscriptions.tenants().total()
+            + self.acknowledged.tenants().total()
     }
 
     /// Returns the part of [`State::memory_bytes`] that belongs to a tenant.
     #[must_use]
     pub fn tenant_bytes(&self, tenant: &Tenant) -> usize {
-        self.streams.tenants().get(tenant) + self.subscriptions.tenants().get(tenant)
+        self.streams.tenants().get(tenant)
+            + self.subscriptions.tenants().get(tenant)
+            + self.acknowledged.tenants().get(tenant)
     }
 
     /// Returns [`State::tenant_bytes`] for all tenants.
@@ -40,6 +43,7 @@ impl State {
         self.subscriptions
             .tenants()
             .iter()
+            .chain(self.acknowledged.tenants().iter())
             .for_each(|(tenant, bytes)| tenants.add(tenant, bytes));
         tenants
     }
@@ -122,10 +126,11 @@ impl State {
         } else if let Command::PutSubscription(put) = command
             && let Some(new) = &put.subscription
         {
-            let before = self
-                .subscription(&new.name)
-                .map_or(0, |old| subscription_bytes(old));
-            subscription_bytes(new).saturating_sub(before)
+            let old = self.subscription(&new.name).map(|it| &**it);
+            let [before, after] = [old, Some(new)].map(|it| {
+                it.map_or(0, subscription_bytes) + self.acknowledged.unused_bytes(&new.name, it)
+            });
+            after.saturating_sub(before)
         } else if let Command::InitProducer(init) = command
             && self
                 .existing_stream(init.stream_id)

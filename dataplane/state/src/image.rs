@@ -20,6 +20,7 @@ use pyramid_protocol::stored::{DecodeError, decode};
 use pyramid_protocol::{LogId, Offset, StreamId, StreamName};
 use sha2::{Digest, Sha256};
 
+use super::acknowledged::Acknowledged;
 use super::control::{check_snapshot, check_subscription, key_generation, object};
 use super::cursors::Cursors;
 use super::data::{Incarnation, State};
@@ -40,6 +41,7 @@ const NO_INDEX: u64 = u64::MAX;
 const STREAMS_FIELD: u32 = 12;
 const SUBSCRIPTIONS_FIELD: u32 = 13;
 const POSITIONS_FIELD: u32 = 30;
+const ACKNOWLEDGED_FIELD: u32 = 33;
 const PAGES_FIELD: u32 = 23;
 
 /// The reason why an image must not be used.
@@ -102,6 +104,11 @@ impl State {
                     .values()
                     .map(|item| field(POSITIONS_FIELD, &**item)),
             )
+            .chain(
+                self.acknowledged
+                    .iter()
+                    .map(|item| field(ACKNOWLEDGED_FIELD, item)),
+            )
     }
 
     /// Decodes an image.
@@ -158,7 +165,10 @@ impl State {
             let mut part = part.map_err(invalid_data)?;
             if let Some(stream) = part.streams.pop() {
                 Stream::from_image(stream, summary.epoch).map_err(invalid_data)?;
-            } else if part.subscriptions.is_empty() && part.positions.is_empty() {
+            } else if part.subscriptions.is_empty()
+                && part.positions.is_empty()
+                && part.acknowledged.is_empty()
+            {
                 summary.merge(field.as_slice())?;
             }
         }
@@ -295,6 +305,8 @@ impl State {
                 .map_err(|refused| invalid(format!("subscription: {refused:?}")))?;
             subscriptions.insert(subscription);
         }
+        let acknowledged =
+            Acknowledged::from_image(image.acknowledged, &subscriptions).map_err(invalid)?;
         check(image.removed_node_ids.is_sorted_by(|a, b| a < b), || {
             "removed nodes are not sorted".into()
         })?;
@@ -316,6 +328,7 @@ impl State {
             streams,
             subscriptions: Arc::new(subscriptions),
             positions: Arc::default(),
+            acknowledged,
             snapshot: image.snapshot.map(Arc::new),
             window: Arc::new(image.recovery_window.unwrap_or_default()),
             incarnation,
@@ -478,6 +491,7 @@ impl Stream {
             cursors: self.cursors.to_image(),
             has_lost_cursors: self.cursors.has_lost(),
             erasures: self.erasures.as_deref().map(Erasures::to_image),
+            has_lost_positions: self.has_lost_positions,
             ..Default::default()
         };
         let pages = self
@@ -523,6 +537,7 @@ impl Stream {
             cursors: Vec::new(),
             has_lost_cursors: false,
             erasures: None,
+            has_lost_positions: false,
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
@@ -584,6 +599,7 @@ impl Stream {
             safe_offsets: image.safe_offsets,
             losses: image.losses,
             erasures: erasures.transpose().map_err(invalid)?.map(Arc::new),
+            has_lost_positions: image.has_lost_positions,
         };
         check(are_ordered(&stream.losses), || {
             "losses are not sorted".into()

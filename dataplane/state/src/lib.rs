@@ -17,6 +17,8 @@
 //! Cloning is cheap: a clone shares all parts with the original until they change.
 
 mod abandoned;
+mod acknowledge;
+mod acknowledged;
 pub mod bookmark;
 mod control;
 mod cursor_changes;
@@ -151,6 +153,7 @@ impl State {
         }
         self.time_ms = self.time_ms.max(stamp.time_ms);
         self.running_ms = self.running_ms.max(stamp.running_ms);
+        self.acknowledged.expire(self.running_ms);
         self.entry_term = at.term;
         self.entry_number = stamp.number;
         true

@@ -3,6 +3,7 @@
 //! It shares the command and outcome types with State, but no code. `random` runs both side by
 //! side.
 
+mod acknowledged;
 mod cursors;
 mod random;
 
@@ -10,6 +11,7 @@ use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, Offset, StreamId};
 use stored::command::Command;
 
+use self::acknowledged::ModelAcknowledged;
 use self::cursors::ModelCursors;
 use crate::entry::{Entry, Op, Stamp};
 use crate::{
@@ -29,6 +31,7 @@ pub(super) struct StateModel {
     /// All streams, including deleted ones.
     pub(super) streams: Vec<ModelStream>,
     pub(super) subscriptions: Vec<stored::Subscription>,
+    acknowledged: ModelAcknowledged,
     /// The epoch and index of the newest snapshot.
     pub(super) snapshot: Option<(u64, u64)>,
     /// The accepted `SetIncarnation` commands.
@@ -159,6 +162,7 @@ impl StateModel {
                 } else {
                     Err(ControlRefusal::Voided)
                 };
+                self.adapt_positions();
                 EntryResult::Control(outcome.unwrap_or_else(ControlOutcome::Refused))
             }
             Entry::Blank | Entry::Membership(_) => EntryResult::Nothing,
@@ -175,6 +179,7 @@ impl StateModel {
         if right {
             let time = stamp.time_ms.max(self.time_ms());
             self.accepted_stamps.push((stamp, time));
+            self.adapt_positions();
         }
         right
     }
@@ -671,6 +676,8 @@ impl StateModel {
                 Ok(ControlOutcome::DrainedSet)
             }
             Command::SetWalBudgets(_) => unreachable!("the tests of commands cover this"),
+            Command::StorePosition(store) => self.store_position(store),
+            Command::Replay(replay) => self.replay(index, replay),
             Command::RememberPositions(_) => unreachable!("the tests of positions cover this"),
             Command::Erase(_)
             | Command::StartErasurePass(_)
@@ -1000,6 +1007,7 @@ impl StateModel {
                 present.object.as_ref().unwrap(),
                 subscription.object.as_ref().unwrap(),
             )?;
+            acknowledged::check_change(present, &subscription)?;
             *present = subscription;
         } else {
             self.subscriptions.push(subscription);

@@ -204,7 +204,7 @@ pub enum StateChange {
         /// The name, which may now be reused.
         name: StreamName,
     },
-    /// The settings, permissions or closed flag of a stream changed.
+    /// The settings, permissions or closed flag of a stream changed, or a subscription replays it.
     StreamChanged {
         /// The id of the stream.
         stream_id: StreamId,
@@ -309,6 +309,13 @@ pub enum ControlOutcome {
     SubscriptionDeleted,
     /// The positions that still apply were recorded.
     PositionsRemembered,
+    /// The position of an at-least-once subscription was advanced.
+    PositionStored,
+    /// No shard of the subscription is after the requested position.
+    Replayed {
+        /// The number of shards whose position has changed.
+        moved_shards: u32,
+    },
     /// The WAL budgets of the voters were recorded.
     WalBudgetsSet,
     /// The feature level was set.
@@ -438,6 +445,12 @@ pub enum ControlRefusal {
     TooManyCursors,
     /// `Erase`: the stream is at its limit of pending erasures.
     TooManyErasures,
+    /// `StorePosition`, `Replay`: the position, shards, replay index, stream id or epoch has changed.
+    WrongPosition,
+    /// `StorePosition`: there is no position, but one may have been lost.
+    PositionsLost,
+    /// `StorePosition`, `Replay`: the Writer is drained for a move.
+    Drained,
     /// `SetFeatureLevel`: the level is already higher.
     FeatureLevelDowngrade {
         /// The current level.

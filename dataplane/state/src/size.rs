@@ -1,7 +1,7 @@
 //! Estimates the memory of the parts of State. The estimates depend only on the contents, so they
 //! are equal on all replicas.
 
-use pyramid_protocol::limits::{CURSOR_VALUE_BYTES_MAX, ERASURE_REASON_BYTES_MAX};
+use pyramid_protocol::limits::{CURSOR_VALUE_BYTES_MAX, ERASURE_REASON_BYTES_MAX, SHARDS_MAX};
 use pyramid_protocol::pb::stored::v1::{StreamPermissions, Subscription};
 
 /// The memory of a stream with its names, keys and garbage ranges, without permissions, chunks and producers.
@@ -36,6 +36,10 @@ pub(super) const SUBSCRIPTION_BYTES: usize = 1_000;
 /// subscription.
 pub(super) const POSITION_BYTES: usize = 128;
 
+/// The memory of the acknowledged positions of one stream, without their names. It has room for the
+/// most shards, so that a split never adds to it.
+const ACKNOWLEDGED_BYTES: usize = 768 + 24 * SHARDS_MAX as usize;
+
 /// The memory of a skip, in addition to the text of its stream name, reason and key.
 pub(super) const SKIP_BYTES: usize = 192;
 
@@ -47,6 +51,11 @@ pub(super) const ID_RANGE_BYTES: usize = 32;
 
 pub(super) fn cursor_bytes(name: &str) -> usize {
     CURSOR_BYTES + name.len()
+}
+
+/// The names are in the entry, in its keys and in the index of unused entries.
+pub(super) fn acknowledged_bytes(subscription: &str, stream: &str) -> usize {
+    ACKNOWLEDGED_BYTES + 3 * (subscription.len() + stream.len())
 }
 
 pub(super) fn subscription_bytes(subscription: &Subscription) -> usize {
@@ -61,7 +70,13 @@ pub(super) fn subscription_bytes(subscription: &Subscription) -> usize {
     let skips = skips
         .iter()
         .map(|skip| SKIP_BYTES + skip.stream.len() + skip.reason.len() + skip.key.len());
+    // The positions are charged before they exist, so that no store is refused for memory.
+    let acknowledged = streams
+        .iter()
+        .filter(|_| subscription.at_least_once)
+        .map(|stream| acknowledged_bytes(&subscription.name, stream));
     SUBSCRIPTION_BYTES
+        + acknowledged.sum::<usize>()
         + list_bytes(streams)
         + subscription.cursors().count() * POSITION_BYTES
         + list_bytes(service_accounts)

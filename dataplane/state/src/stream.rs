@@ -95,6 +95,8 @@ pub struct Stream {
     pub losses: Vec<LostRange>,
     /// What is erased, or `None` if nothing ever was.
     pub erasures: Option<Arc<Erasures>>,
+    /// Whether the stream was rebuilt without the positions of at-least-once subscriptions.
+    pub has_lost_positions: bool,
 }
 
 impl Stream {
@@ -155,6 +157,21 @@ impl Stream {
     pub fn safe_since(&self, epoch: u64) -> Option<Offset> {
         let since = self.safe_offsets.iter().filter(|safe| safe.epoch > epoch);
         since.map(|safe| safe.offset).min().map(Offset::new)
+    }
+
+    /// Returns the epochs that have written the records from `from` on, each with its first offset.
+    /// The offsets rise strictly. A record that a recovery could not prove counts as written by it.
+    #[must_use]
+    pub fn written_epochs(&self, from: Offset) -> Vec<SafeOffset> {
+        let mut epochs = vec![SafeOffset {
+            epoch: self.created_epoch,
+            offset: 0,
+        }];
+        for safe in &self.safe_offsets {
+            epochs.retain(|earlier| earlier.offset < safe.offset && from.get() < safe.offset);
+            epochs.push(*safe);
+        }
+        epochs
     }
 
     /// Returns whether an erasure pass runs or is needed.

@@ -1,5 +1,6 @@
 //! These tests cover each rule of State, together with the closest case that is refused.
 
+mod acknowledged;
 mod append;
 mod control;
 mod cursors;

@@ -12,6 +12,7 @@ mod erase;
 mod frames;
 mod limits;
 pub mod ports;
+mod positions;
 mod precheck;
 mod read;
 pub mod service;

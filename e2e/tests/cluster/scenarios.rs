@@ -11,6 +11,7 @@
 //! Every scenario also fails if a Pod is evicted, restarts or runs out of memory without its doing.
 
 mod admission;
+mod at_least_once;
 mod authorization;
 mod certificates;
 mod cli;
@@ -207,6 +208,8 @@ const SCENARIOS: &[Scenario] = scenarios! {
         webhook::request_flood_delays_no_other_pod,
         // This scenario measures the time without delivery.
         delivery::leases_follow_health_and_load,
+        // A lease that expires on a busy machine would repeat records.
+        at_least_once::only_a_replay_repeats_records,
         upgrade::outage_blocks_only_annotated_pods,
         deletion::namespace_deletion_waits_for_the_operator,
         faults::appends_survive_writer_restarts,

@@ -75,6 +75,14 @@ async fn tutorial_works_as_documented() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unchanged_receivers_get_every_record() {
+    if network::isolate().await.unwrap() {
+        example("receiver-go").unwrap();
+        run_python("test_receivers", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn dev_reads_and_reloads_manifests() {
     if network::isolate().await.unwrap() {
         run_python("test_manifests", "").await;

@@ -99,7 +99,7 @@ fn embedded_code_matches_its_source() {
     let (printed, problems) = stale_embedded_files(&files);
     assert_no_problems(&problems);
     assert_eq!(
-        printed, 5,
+        printed, 6,
         "the number of files that documents print after {EMBED_MARKER:?}"
     );
 }

@@ -22,9 +22,9 @@ use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
 use self::simulation::{
-    ConditionEvent, Fault, IncidentCounts, RegionEvent, RunReport, Scenario, ShardEvent, churn,
-    cold_stream, conditions, erasure, failover, handovers, idle_hour, regions, shards, simulate,
-    simulate_with, stalls,
+    ConditionEvent, Fault, IncidentCounts, RegionEvent, RunReport, Scenario, ShardEvent,
+    at_least_once, churn, cold_stream, conditions, endpoint_rate, erasure, failover, handovers,
+    idle_hour, regions, shards, simulate, simulate_with, stalls,
 };
 
 /// The default number of seeds with a single replica.
@@ -452,6 +452,35 @@ fn shards_apply_each_key_once_and_in_order() {
     );
 }
 
+/// `ENDPOINTS` sets the number of seeds. Odd ones have three replicas.
+#[test]
+fn endpoint_gets_every_record_in_order_per_key() {
+    let from = env_number("FROM").unwrap_or(1);
+    let seeds = env_number("ENDPOINTS").unwrap_or(2);
+    if seeds == 1 {
+        print_logs();
+    }
+    let mut repeating = 0;
+    for seed in from..from + seeds {
+        let repeats = at_least_once(seed).unwrap().repeats;
+        log_line(&format!("at least once, seed {seed}: {repeats:?}"));
+        repeating += repeats.iter().filter(|(_, count)| *count > 0).count() as u64;
+    }
+    // The replay and both recoveries repeat records even if they interrupt no push.
+    assert!(repeating > 3 * seeds || seeds < 2, "too quiet");
+}
+
+#[test]
+fn endpoint_reaches_80_percent_of_its_shards_rate() {
+    let rate = endpoint_rate(1).unwrap();
+    log_line(&format!("at least once: {rate:?}"));
+    // Eight shards with a handler of 20 ms allow 400 records per second.
+    assert!(rate.records_per_second >= 320, "{rate:?}");
+    assert!(rate.records_per_store >= 10, "{rate:?}");
+    // The Writer has a few entries of its own. An idle store in each shard would add eight.
+    assert!(rate.idle_entries < 8, "{rate:?}");
+}
+
 /// `CONDITIONS` sets the number of seeds. Odd ones have three replicas.
 #[test]
 fn conditions_hold_across_failovers_and_recoveries() {
@@ -574,4 +603,8 @@ fn same_seed_gives_the_same_trace() {
         "the runs with shards differ"
     );
     assert_eq!(erasure(4).unwrap(), erasure(4).unwrap());
+    assert!(
+        at_least_once(4).unwrap() == at_least_once(4).unwrap(),
+        "the runs with an endpoint differ"
+    );
 }

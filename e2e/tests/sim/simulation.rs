@@ -19,10 +19,12 @@
 //! readers that stop with much unread data, and `handovers` has pods that come, go and fail. A third,
 //! `failover`, recovers from copies of the bucket that lag, and a fourth splits a stream into
 //! `shards` while everything around them fails. In a fifth, clients compete with `conditions` and
-//! cursors. The sixth moves a Writer between two `regions`, and the seventh checks `erasure`.
+//! cursors. The sixth moves a Writer between two `regions`, the seventh checks `erasure`, and the
+//! eighth delivers `at_least_once`.
 
 mod admin;
 mod application;
+mod at_least_once;
 mod churn;
 mod conditions;
 mod contents;
@@ -70,6 +72,7 @@ use pyramid_storage::ObjectKey;
 use pyramid_wal::disk::sim::{Operation, OperationKind};
 use tokio::runtime::{Builder, RngSeed};
 
+use self::at_least_once::{EndpointRate, EndpointReport};
 pub(crate) use self::churn::ChurnStats;
 pub(crate) use self::conditions::ConditionEvent;
 use self::conditions::ConditionEvents;
@@ -232,6 +235,16 @@ pub(crate) fn simulate_with(
             trace: env.trace(),
         })
     })
+}
+
+/// Runs the [`mod@at_least_once`] simulation for this seed.
+pub(crate) fn at_least_once(seed: u64) -> anyhow::Result<EndpointReport> {
+    run_simulated(seed, Box::pin(at_least_once::incidents(seed)))
+}
+
+/// Measures the delivery of a backlog to an endpoint, in simulated time.
+pub(crate) fn endpoint_rate(seed: u64) -> anyhow::Result<EndpointRate> {
+    run_simulated(seed, Box::pin(at_least_once::rate(seed)))
 }
 
 /// Runs the [`mod@churn`] simulation for this seed.

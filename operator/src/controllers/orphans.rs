@@ -2,8 +2,9 @@
 //! Kubernetes object no longer exists.
 //!
 //! An orphaned stream is closed and keeps its records, unless the Writer's owner lists it in the
-//! purge annotation. An orphaned subscription holds no data and is deleted. The cache may be stale,
-//! so the API server is always queried first.
+//! purge annotation. An orphaned subscription is deleted, and the Writer keeps the positions of an
+//! at-least-once one for seven days. The cache may be stale, so the API server is always queried
+//! first.
 //!
 //! A closed stream keeps its producers until its namespace is deleted, because the Stream may be
 //! applied again.

@@ -101,6 +101,13 @@ impl Admin for FakeAdmin {
         unexpected_call()
     }
 
+    async fn replay(
+        &self,
+        _: Request<pb::AdminReplayRequest>,
+    ) -> Result<Response<pb::ReplayResponse>, Status> {
+        unexpected_call()
+    }
+
     async fn confirm_kek(
         &self,
         _: Request<pb::ConfirmKekRequest>,

@@ -30,6 +30,13 @@ pub(crate) enum Error {
     Violation(#[from] ProtocolViolation),
 }
 
+/// The message for a status.
+impl From<Error> for String {
+    fn from(error: Error) -> Self {
+        error.to_string()
+    }
+}
+
 /// Returns a push without records that changes the cursor's position from `base` to `next`.
 pub(crate) fn empty(
     key: &SubscribedStream,

@@ -2,17 +2,21 @@
 //!
 //! A status alone never counts, because frameworks return 200, 409 and 422 for their own reasons.
 //! The body must name a position or an offset.
+//! The [`adapter`](super::adapter) shares only the connections.
 
+use std::fmt;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
-use axum::http::{HeaderValue, Method, Request, StatusCode, Uri};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pyramid_protocol::PositionToken;
@@ -21,12 +25,18 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::{Connect, Connection};
 use serde::Deserialize;
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{DisconnectCounter, Error, InvalidTarget, SEE_LOG, TOO_LARGE, Target, root_cause};
+use super::{
+    DisconnectCounter, Error, InvalidTarget, SEE_LOG, TOO_LARGE, Target, response_with, root_cause,
+};
 use crate::application::negotiation::{REASON_BYTES_MAX, truncate_reason};
 
 /// The rest of a longer response is not read.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// The time for the body of a response whose status alone counts.
+const EXCERPT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The part of each JSON string in a rejection that is kept. An escape takes up to six bytes.
 const STRING_BYTES_MAX: usize = 6 * REASON_BYTES_MAX;
@@ -35,11 +45,14 @@ const STRING_BYTES_MAX: usize = 6 * REASON_BYTES_MAX;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]
-pub(super) struct HttpClient {
+pub(crate) struct HttpClient {
     /// It follows no redirect and uses no proxy.
     client: Client<Connector, Full<Bytes>>,
     uri: Uri,
+    connector: Connector,
     counter: DisconnectCounter,
+    /// Whether the last post or probe could not connect.
+    is_unreachable: Arc<AtomicBool>,
 }
 
 /// The body of 200 and 409. The field is required, but may be null.
@@ -112,24 +125,81 @@ impl HttpClient {
         target: &Target,
         counter: DisconnectCounter,
     ) -> Result<Self, InvalidTarget> {
+        let connector = Connector {
+            connect,
+            address: target.address.as_str().into(),
+        };
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .build(Connector {
-                connect,
-                address: target.address.as_str().into(),
-            });
+            .build(connector.clone());
         Ok(Self {
             client,
             uri: target.to_string().parse().map_err(|_| InvalidTarget)?,
+            connector,
             counter,
+            is_unreachable: Arc::default(),
         })
     }
 
-    pub(super) async fn push(&self, body: Bytes) -> Result<pb::PushResponse, Error> {
+    pub(super) fn url(&self) -> String {
+        self.uri.to_string()
+    }
+
+    /// Posts one event, and returns as soon as the status has arrived.
+    pub(super) async fn post(
+        &self,
+        mut headers: HeaderMap,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Result<Response<Incoming>, Error> {
+        // Some servers require the length of an empty body too.
+        headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
+        let mut request = self.request(body);
+        *request.headers_mut() = headers;
+        let result = timeout(deadline, self.client.request(request))
+            .await
+            .map_err(|_| Error::RequestTimeout {
+                address: self.url(),
+                deadline,
+            })?
+            .map_err(|error| self.classify(&error));
+        self.set_unreachable(matches!(result, Err(Error::Unreachable { .. })));
+        result
+    }
+
+    /// Checks that the endpoint accepts connections. It could take any request for an event.
+    pub(crate) async fn probe(&self, deadline: Duration) -> Result<pb::PushResponse, Error> {
+        let Connector { connect, address } = &self.connector;
+        let result = timeout(deadline, connect.connect(address)).await;
+        let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        self.set_unreachable(result.is_err());
+        match result {
+            Ok(_) => Ok(response_with(PushResult::Accepted(pb::Accepted::default()))),
+            Err(error) => Err(Error::Unreachable {
+                address: self.url(),
+                message: root_cause(&error),
+            }),
+        }
+    }
+
+    /// Counts each outage of an endpoint as one restart. A closed connection is none.
+    fn set_unreachable(&self, is_unreachable: bool) {
+        let was_unreachable = self.is_unreachable.swap(is_unreachable, Ordering::Relaxed);
+        if is_unreachable && !was_unreachable {
+            self.counter.increment();
+        }
+    }
+
+    fn request(&self, body: Bytes) -> Request<Full<Bytes>> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.uri.clone();
+        request
+    }
+
+    pub(super) async fn push(&self, body: Bytes) -> Result<pb::PushResponse, Error> {
+        let mut request = self.request(body);
         request
             .headers_mut()
             .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -166,19 +236,13 @@ impl HttpClient {
                 result: Some(result),
             }),
             Err(advice) => {
-                let text = String::from_utf8_lossy(&body);
-                let words: Vec<_> = text.split_whitespace().collect();
-                let message = if words.is_empty() {
-                    "no body".to_owned()
-                } else {
-                    words.join(" ")
-                };
+                let message = body_text(&body);
                 let address = self.uri.to_string();
                 let status = status_text(head.status, &message);
                 Err(Error::Failed {
                     address,
                     status,
-                    message: truncate_reason(message),
+                    message,
                     advice,
                 })
             }
@@ -188,6 +252,10 @@ impl HttpClient {
     fn error(&self, error: &(dyn std::error::Error + 'static)) -> Error {
         // Many servers close each connection, so only a failure suggests a new process.
         self.counter.increment();
+        self.classify(error)
+    }
+
+    fn classify(&self, error: &(dyn std::error::Error + 'static)) -> Error {
         let address = self.uri.to_string();
         let cause = error
             .source()
@@ -209,8 +277,31 @@ impl HttpClient {
     }
 }
 
+/// Returns the start of a body, which may be huge, slow or broken.
+pub(super) async fn read_excerpt(mut frames: Incoming) -> Vec<u8> {
+    let deadline = Instant::now() + EXCERPT_TIMEOUT;
+    let mut body = Vec::new();
+    while body.len() < RESPONSE_BYTES_MAX
+        && let Ok(Some(Ok(frame))) = timeout_at(deadline, frames.frame()).await
+    {
+        body.extend(frame.into_data().unwrap_or_default());
+    }
+    body
+}
+
+/// Formats a body as one short line.
+pub(super) fn body_text(body: &[u8]) -> String {
+    let text = String::from_utf8_lossy(body);
+    let words: Vec<_> = text.split_whitespace().collect();
+    if words.is_empty() {
+        "no body".to_owned()
+    } else {
+        truncate_reason(words.join(" "))
+    }
+}
+
 /// Formats a status, without its name if the body repeats it.
-fn status_text(status: StatusCode, body: &str) -> String {
+pub(super) fn status_text(status: StatusCode, body: &str) -> String {
     let is_repeated = status
         .canonical_reason()
         .is_some_and(|name| body.starts_with(name));
@@ -277,6 +368,12 @@ fn is_renamed(body: &[u8]) -> bool {
 struct Connector {
     connect: Arc<dyn Connect>,
     address: Arc<str>,
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Connector").field(&self.address).finish()
+    }
 }
 
 impl tower::Service<Uri> for Connector {

@@ -52,6 +52,18 @@ impl PushSummary {
         self.first()..self.runs.last().map_or(self.next.offset, |run| run.end)
     }
 
+    /// Returns the summary without any record but the first.
+    pub(crate) fn first_only(&self) -> Self {
+        let first = self
+            .runs
+            .first()
+            .map(|run| run.start..Offset::new(run.start.get() + 1));
+        Self {
+            runs: first.into_iter().collect(),
+            ..*self
+        }
+    }
+
     /// Prefixes an error with the offsets of the pushed records.
     pub(crate) fn describe(&self, error: &str) -> String {
         let first = self.first();

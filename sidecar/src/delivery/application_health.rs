@@ -4,7 +4,7 @@
 //! An error or a timeout of a push may be caused by its records, so it proves nothing. Whenever no
 //! push has succeeded for a while, the application is probed instead. A probe is a push without
 //! records from a position that cannot exist, so it passes through the handler and its database,
-//! and changes nothing.
+//! and changes nothing. The probe of an at-least-once subscription only connects.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::cursor_request;
-use crate::application::{self, ApplicationClient};
-use crate::delivery::settings::{ReceivedAssignment, StreamSettings};
+use crate::application::{self, ApplicationClient, SendResult};
+use crate::delivery::settings::{ReceivedAssignment, StreamSettings, unsupported_reason};
 use crate::metrics::Metrics;
 use crate::subscribed_stream::SubscribedStream;
 
@@ -34,8 +34,6 @@ const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// An older response proves nothing, because the application may hang.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(10);
-
-type SendResult = Result<pb::PushResponse, application::Error>;
 
 /// The current run of responses or of failures.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +95,7 @@ impl History {
 pub(crate) struct HealthMonitor {
     subscription: Arc<str>,
     history: Arc<Mutex<Option<History>>>,
-    /// Whether this Pod can read none of its streams. It then counts as down, so that its leases
+    /// Whether this Pod can deliver none of its streams. It then counts as down, so that its leases
     /// move to Pods that still have the permission.
     reads_nothing: Arc<AtomicBool>,
     /// Whether the current outage has been logged.
@@ -173,15 +171,21 @@ impl HealthMonitor {
             let mut turn = 0;
             loop {
                 let next = assigned.borrow_and_update().as_ref().and_then(|it| {
-                    let reads_nothing = it
-                        .assignment
-                        .streams
-                        .iter()
-                        .all(|it| it.stream_id.is_none());
+                    let is_http = application.http().is_some();
+                    let is_unsupported = unsupported_reason(&it.assignment, is_http).is_some();
+                    let reads_nothing = is_unsupported
+                        || it
+                            .assignment
+                            .streams
+                            .iter()
+                            .all(|it| it.stream_id.is_none());
                     self.reads_nothing.store(reads_nothing, Ordering::Relaxed);
-                    probe(&self.subscription, &it.assignment, turn, default_timeout)
+                    let (request, timeout) =
+                        probe(&self.subscription, &it.assignment, turn, default_timeout)?;
+                    let endpoint = application.http().filter(|_| it.assignment.at_least_once);
+                    (!is_unsupported).then_some((endpoint, request, timeout))
                 });
-                let Some((request, timeout)) = next else {
+                let Some((endpoint, request, timeout)) = next else {
                     *self.history.lock() = None;
                     if assigned.changed().await.is_err() {
                         return;
@@ -193,7 +197,10 @@ impl HealthMonitor {
                     .lock()
                     .is_none_or(|it| it.needs_probe(Instant::now()));
                 if is_due {
-                    let result = application.push(request, timeout).await;
+                    let result = match endpoint {
+                        Some(endpoint) => endpoint.probe(timeout).await,
+                        None => application.push(request, timeout).await,
+                    };
                     if let Err(error) = &result {
                         self.metrics.push_failures.inc(error.into());
                     }

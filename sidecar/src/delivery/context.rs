@@ -12,6 +12,7 @@ use super::application_health::HealthMonitor;
 use super::position_checks::CheckSchedule;
 use crate::application::ApplicationClient;
 use crate::application::negotiation::StreamView;
+use crate::application::store_pacer::StorePacer;
 use crate::config::Timing;
 use crate::graceful_stop::GracefulStop;
 use crate::memory::PushBudget;
@@ -32,6 +33,7 @@ pub(crate) struct WorkerContext {
     pub(crate) retry_slots: Arc<Semaphore>,
     pub(crate) push_budget: PushBudget,
     pub(crate) checks: CheckSchedule,
+    pub(crate) store_pacer: StorePacer,
     pub(crate) timing: Timing,
     pub(crate) graceful_stop: GracefulStop,
     pub(crate) board: StatusBoard,

@@ -20,6 +20,8 @@ use super::archive::{ARCHIVE_IS_LATE, ArchiveGoal, ArchiveOutcome};
 use super::context::WorkerContext;
 use super::machine::Delivery;
 use super::shard_group::GroupClient;
+use crate::application::SendResult;
+use crate::application::adapter::Adapter;
 use crate::application::negotiation::PushSummary;
 use crate::memory::PushReservation;
 
@@ -35,6 +37,8 @@ pub(super) struct Executor {
     shared: Arc<WorkerContext>,
     stream: StreamName,
     group: GroupClient,
+    /// The handler of the pushes, if the subscription is at-least-once.
+    adapter: Option<Box<Adapter>>,
     retry_slot: Option<OwnedSemaphorePermit>,
     /// The memory for the next push with records.
     reservation: Option<PushReservation>,
@@ -44,11 +48,17 @@ pub(super) struct Executor {
 }
 
 impl Executor {
-    pub(super) fn new(shared: Arc<WorkerContext>, stream: StreamName, group: GroupClient) -> Self {
+    pub(super) fn new(
+        shared: Arc<WorkerContext>,
+        stream: StreamName,
+        group: GroupClient,
+        adapter: Option<Adapter>,
+    ) -> Self {
         Self {
             shared,
             stream,
             group,
+            adapter: adapter.map(Box::new),
             retry_slot: None,
             reservation: None,
             push_slot: None,
@@ -93,14 +103,22 @@ impl Executor {
                 timeout: limit,
             } => {
                 let _reservation = self.reservation.take_if(|_| summary.records() > 0);
-                let mut sending = pin!(send(&self.shared, &self.stream, request, summary, limit));
+                let adapter = self.adapter.as_deref_mut();
+                let mut sending = pin!(send(
+                    &self.shared,
+                    adapter,
+                    &self.stream,
+                    request,
+                    summary,
+                    limit
+                ));
                 if let Ok(push) = timeout(push_timeout, &mut sending).await {
-                    return Some(Event::Pushed(push));
+                    return push.map(Event::Pushed);
                 }
                 // A single record may get extra time, but it must not hold a slot for that long.
                 drop(push_slot);
                 self.retry_slot = None;
-                Event::Pushed(sending.await)
+                Event::Pushed(sending.await?)
             }
             Action::Park(rejection, request) => {
                 Event::Parked(rejection, Box::pin(self.append(request)).await)
@@ -141,6 +159,18 @@ impl Executor {
     pub(super) async fn store(&mut self, stored: Position, next: Position) -> bool {
         self.push_slot = None;
         Box::pin(self.group.store(stored, next)).await
+    }
+
+    /// Stores what the endpoint of an at-least-once subscription has acknowledged, within `limit`.
+    pub(super) async fn flush(&mut self, limit: Duration) {
+        if let Some(adapter) = &mut self.adapter
+            && timeout(limit, Box::pin(adapter.suspend())).await != Ok(Ok(()))
+        {
+            tracing::warn!(
+                stream = %self.group.key.cursor, subscription = &*self.group.key.subscription,
+                "the Writer has not stored the position, so acknowledged records may be repeated"
+            );
+        }
     }
 
     pub(super) fn has_retry_slot(&self) -> bool {
@@ -235,28 +265,43 @@ impl Executor {
     }
 }
 
+/// Returns `None` if the adapter was suspended before it sent anything.
 async fn send(
     shared: &WorkerContext,
+    adapter: Option<&mut Adapter>,
     stream: &StreamName,
     mut request: pb::PushRequest,
     summary: PushSummary,
     limit: Duration,
-) -> FinishedPush {
+) -> Option<FinishedPush> {
     // Another shard may have seen more of the stream.
     let stream_next = shared.board.stream_next(stream).get();
     request.stream_next_offset = request.stream_next_offset.max(stream_next);
     let records = summary.records();
     let bytes = request.batches.iter().map(Bytes::len).sum();
     let started_at = Instant::now();
+    if let Some(adapter) = adapter {
+        // Only the requests show the endpoint's health, because the Writer answers the rest.
+        let observe = |bytes: usize, result: &SendResult| {
+            shared.application_health.record_push(result);
+            shared.metrics.record_push(1, bytes);
+        };
+        let result = Box::pin(adapter.push(request, limit, &observe)).await;
+        return Some(FinishedPush {
+            summary,
+            took: started_at.elapsed(),
+            result: Ok(result.transpose()?),
+        });
+    }
     let application = &shared.application;
     let result = application.push_within_limit(request, records, limit).await;
     if let Ok(result) = &result {
         shared.application_health.record_push(result);
         shared.metrics.record_push(records, bytes);
     }
-    FinishedPush {
+    Some(FinishedPush {
         summary,
         took: started_at.elapsed(),
         result,
-    }
+    })
 }

@@ -104,9 +104,9 @@ impl HaltReason {
     pub(crate) fn state(&self) -> PushState {
         match self {
             Self::StreamRecreated { .. } => PushState::HaltedStreamRecreated,
-            Self::EpochChanged { .. } | Self::SiblingPastLoss { .. } => {
-                PushState::HaltedEpochChanged
-            }
+            Self::EpochChanged { .. }
+            | Self::SiblingPastLoss { .. }
+            | Self::Shards(ShardFault::PositionsLost) => PushState::HaltedEpochChanged,
             Self::Shards(_) => PushState::HaltedShardMismatch,
             Self::Trimmed { .. } => PushState::HaltedTrimmed,
             Self::RecordsLost { .. } => PushState::HaltedRecordsLost,
@@ -125,6 +125,8 @@ pub(crate) struct HaltContext {
     pub(crate) failed_move: Option<String>,
     /// The shards that the suggested move covers, if the stream has shards and they are known.
     pub(crate) shards: Option<HaltedShards>,
+    /// Whether the Writer has the positions, so that there is no database to change.
+    pub(crate) is_at_least_once: bool,
 }
 
 /// The shards of a stream that lack their position for the same reason.

@@ -158,7 +158,13 @@ fn key_advice(key: &[u8]) -> String {
 }
 
 fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltContext) -> String {
-    let by_hand = |change: &str| format!("{change} (follow {DATABASE_GUIDE}), then");
+    let by_hand = |change: &str| {
+        if context.is_at_least_once {
+            "to continue with the records that the stream has,".to_owned()
+        } else {
+            format!("{change} (follow {DATABASE_GUIDE}), then")
+        }
+    };
     let (stored, lead_in, offset) = match *halt {
         HaltReason::Rejected {
             offset, ref key, ..
@@ -166,6 +172,19 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             let skip = skip_command(subscription, stream, offset) + key_advice(key).as_str();
             let retry = command("retry", subscription, "");
             return format!("; fix the cause and run {retry}, or run {skip}");
+        }
+        HaltReason::Shards(ShardFault::PositionsLost) => {
+            let flags = format!("{} --from-offset OFFSET", stream_flag(stream));
+            let replay = command("replay", subscription, &flags);
+            return format!("; choose where to continue, and run {replay}");
+        }
+        // The pusher has seen the Writer's positions from both before and after a recovery.
+        HaltReason::EpochChanged { .. }
+        | HaltReason::SiblingPastLoss { .. }
+        | HaltReason::Shards(ShardFault::Missing(_) | ShardFault::MissingRoot)
+            if context.is_at_least_once =>
+        {
+            return "; no action is needed, because the Writer has the position".to_owned();
         }
         HaltReason::StreamRecreated { stored, .. } => (
             stored,
@@ -467,6 +486,7 @@ mod tests {
                 stream: Some(stream),
                 failed_move: None,
                 shards: found,
+                is_at_least_once: false,
             };
             let message = halt_message(&SubscribedStream::whole("s", "a"), &halt, &context);
             assert!(

@@ -271,6 +271,10 @@ impl Delivery {
         }
     }
 
+    fn is_at_least_once(&self) -> bool {
+        self.settings.at_least_once.is_some()
+    }
+
     fn has_siblings(&self) -> bool {
         self.key.cursor.shard != Shard::WHOLE
     }

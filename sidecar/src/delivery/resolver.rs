@@ -52,6 +52,9 @@ pub(crate) enum ShardFault {
          database or replay the stream"
     )]
     MissingRoot,
+    /// The subscription is at-least-once, and may have had a position before a recovery from chunks.
+    #[error("the stream was rebuilt from its chunks, without the subscription's positions")]
+    PositionsLost,
 }
 
 /// What to do next.

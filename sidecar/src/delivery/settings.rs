@@ -38,6 +38,15 @@ pub(crate) struct StreamSettings {
     pub(crate) parked: Option<ParkedRun>,
     /// The total that the Writer remembers.
     pub(crate) parked_records: u64,
+    /// Set if the Writer has the positions.
+    pub(crate) at_least_once: Option<AtLeastOnce>,
+}
+
+/// The settings that only an at-least-once subscription has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AtLeastOnce {
+    epoch: u64,
+    replay_index: u64,
 }
 
 impl StreamSettings {
@@ -78,6 +87,10 @@ impl StreamSettings {
                 records: assigned.parked_in_a_row,
             }),
             parked_records: assigned.parked_records,
+            at_least_once: assignment.at_least_once.then_some(AtLeastOnce {
+                epoch: assignment.epoch,
+                replay_index: assignment.replay_index,
+            }),
         })
     }
 
@@ -94,6 +107,12 @@ impl StreamSettings {
     /// Returns whether the application may not store this offset in the stream's current epoch yet.
     pub(crate) fn awaits_archive(&self, stream: StreamView, offset: Offset) -> bool {
         self.archived_only && stream.archived_offset.is_none_or(|end| end < offset)
+    }
+
+    /// Returns whether all that a worker knows is outdated, because the guarantee has changed, or a
+    /// recovery or a replay has moved the positions in the Writer.
+    pub(crate) fn needs_restart(&self, before: &Self) -> bool {
+        self.at_least_once != before.at_least_once
     }
 
     /// Returns whether the configuration has changed, as opposed to the pusher's own progress.
@@ -125,9 +144,15 @@ impl StreamSettings {
     }
 }
 
-/// Returns why this version must not push the streams of an assignment from a newer Writer. A guess
+/// Returns why this pusher must not push the streams of an assignment. With a newer Writer, a guess
 /// could start at the wrong record, or push without a lease.
-pub(crate) fn unsupported_reason(assignment: &pb::Assignment) -> Option<&'static str> {
+pub(crate) fn unsupported_reason(
+    assignment: &pb::Assignment,
+    is_http: bool,
+) -> Option<&'static str> {
+    if assignment.at_least_once && !is_http {
+        return Some("at-least-once delivery needs an HTTP target; use http://HOST:PORT/PATH");
+    }
     if pb::DeliveryMode::try_from(assignment.mode).is_err() {
         return Some("this pusher does not support the subscription's delivery mode; upgrade it");
     }

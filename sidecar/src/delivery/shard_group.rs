@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::application::cursor_request::{self, Reply};
 use crate::application::negotiation::StreamView;
+use crate::application::{self, ApplicationClient};
 use crate::delivery::archive::ARCHIVE_IS_LATE;
 use crate::delivery::context::WorkerContext;
 use crate::delivery::halt::{HaltReason, RefusalAction, classify_refused_read};
@@ -153,6 +154,8 @@ pub(crate) enum Gate {
 /// with a message for the status if they can be retried.
 pub(crate) struct GroupClient {
     pub(crate) shared: Arc<WorkerContext>,
+    /// The client that answers for positions under the worker's guarantee.
+    pub(crate) application: ApplicationClient,
     pub(crate) group: Arc<ShardGroup>,
     pub(crate) key: SubscribedStream,
     pub(crate) settings: watch::Receiver<Arc<StreamSettings>>,
@@ -293,7 +296,12 @@ impl GroupClient {
                 }
             }
             let reply = match step {
-                Step::Query(shard) => self.query(shard, stream_id).await?,
+                Step::Query(shard) => match self.query(shard, stream_id).await {
+                    Err(cursor_request::Error::Application(application::Error::PositionsLost)) => {
+                        return Ok(Err(ShardFault::PositionsLost));
+                    }
+                    reply => reply?,
+                },
                 Step::TestHandler { .. } => self.send(self.impossible_probe(stream_id)).await?,
                 Step::TestLeaf => self.query(leaf, stream_id).await?,
                 Step::Start => self.start().await?,
@@ -450,24 +458,26 @@ impl GroupClient {
         }
     }
 
-    async fn query(&self, shard: Shard, stream_id: StreamId) -> Result<Reply, String> {
+    async fn query(
+        &self,
+        shard: Shard,
+        stream_id: StreamId,
+    ) -> Result<Reply, cursor_request::Error> {
         let _slot = self.shared.push_slots.acquire().await;
         let key = self.key.with_shard(shard);
         let push_timeout = self.settings.borrow().push_timeout;
-        let stored =
-            cursor_request::query(&self.shared.application, &key, stream_id, push_timeout).await;
-        self.record(stored.map(Reply::Stored))
+        let stored = cursor_request::query(&self.application, &key, stream_id, push_timeout).await;
+        let result = stored.map(Reply::Stored);
+        self.shared.metrics.record_reply(&result);
+        result
     }
 
     async fn send(&self, request: pb::PushRequest) -> Result<Reply, String> {
         let _slot = self.shared.push_slots.acquire().await;
         let push_timeout = self.settings.borrow().push_timeout;
-        self.record(cursor_request::send(&self.shared.application, request, push_timeout).await)
-    }
-
-    fn record(&self, result: Result<Reply, cursor_request::Error>) -> Result<Reply, String> {
+        let result = cursor_request::send(&self.application, request, push_timeout).await;
         self.shared.metrics.record_reply(&result);
-        result.map_err(|error| error.to_string())
+        result.map_err(String::from)
     }
 }
 

@@ -19,6 +19,7 @@ use super::machine::Delivery;
 use super::publisher::Publisher;
 use super::settings::StreamSettings;
 use super::shard_group::{GroupClient, ShardGroup};
+use crate::application::adapter::{Adapter, IsActive};
 use crate::read::shared::ShardReader;
 use crate::subscribed_stream::SubscribedStream;
 
@@ -54,7 +55,15 @@ impl StreamWorker {
         stop: CancellationToken,
     ) -> Self {
         let (parent_sender, parent) = watch::channel(None);
+        // A worker keeps its guarantee, because a change replaces it.
+        let at_least_once = settings.borrow().at_least_once;
+        let writer = at_least_once.map(|_| shared.reads.context().client.clone());
+        let application = shared.application.with_positions_in(writer);
+        let is_active = is_active(settings.clone(), lease.clone());
+        let pacer = shared.store_pacer.clone();
+        let adapter = Adapter::new(&application, &key, pacer, is_active, stop.clone());
         let group_client = GroupClient {
+            application,
             shared: Arc::clone(&shared),
             group: Arc::clone(&group),
             key: key.clone(),
@@ -62,7 +71,12 @@ impl StreamWorker {
             parent: parent_sender,
         };
         Self {
-            executor: Executor::new(Arc::clone(&shared), key.cursor.stream.clone(), group_client),
+            executor: Executor::new(
+                Arc::clone(&shared),
+                key.cursor.stream.clone(),
+                group_client,
+                adapter,
+            ),
             publisher: Publisher::new(Arc::clone(&shared), key.clone(), Arc::clone(&group)),
             signals: SignalReceivers {
                 disconnects: shared.application.disconnects(),
@@ -99,6 +113,10 @@ impl StreamWorker {
                 has_lease,
                 ..
             } = inputs;
+            if matches!(action, Action::Suspend) {
+                // The report that follows lets another pusher continue at the stored position.
+                self.executor.flush(FINAL_STORE_TIMEOUT).await;
+            }
             self.follow(delivery);
             if let Some(event) = self.perform(action, delivery, &settings, has_lease).await {
                 if matches!(event, Event::Pushed(_)) {
@@ -109,6 +127,7 @@ impl StreamWorker {
                 self.follow(delivery);
             }
         }
+        self.executor.flush(FINAL_STORE_TIMEOUT).await;
         if let Some((stored, next)) = delivery.stop(&self.inputs())
             && timeout(FINAL_STORE_TIMEOUT, self.executor.store(stored, next)).await == Ok(true)
         {
@@ -231,6 +250,17 @@ impl StreamWorker {
         let checks = &self.shared.checks;
         Some(checks.check_at(&mut self.check_turn, due, Instant::now()))
     }
+}
+
+/// Lets an adapter see a pause or a lost lease during a push.
+fn is_active(
+    settings: watch::Receiver<Arc<StreamSettings>>,
+    lease: watch::Receiver<Lease>,
+) -> IsActive {
+    Box::new(move || {
+        let has_lease = lease.borrow().is_held();
+        has_lease && !settings.borrow().paused
+    })
 }
 
 /// The sources of the [`Signals`].

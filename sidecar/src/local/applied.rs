@@ -291,7 +291,7 @@ impl Waiter<'_> {
         key: &SubscribedStream,
         status: &PushStatus,
     ) -> Result<Position, Obstacle> {
-        let querier = self
+        let (querier, application) = self
             .service
             .querier(&key.subscription)
             .map_err(Obstacle::Polled)?;
@@ -302,7 +302,12 @@ impl Waiter<'_> {
         while let Some(shard) = shards.pop() {
             let row = key.with_shard(shard);
             let stored = querier
-                .query(&row, self.position.stream_id, self.fresh_since)
+                .query(
+                    &application,
+                    &row,
+                    self.position.stream_id,
+                    self.fresh_since,
+                )
                 .await;
             let stored = stored.map_err(|error| Obstacle::Polled(error.to_string()))?;
             let Some(stored) = stored else {
@@ -392,12 +397,19 @@ impl LocalService {
         route.ok_or_else(|| format!("{subscription} has no application"))
     }
 
-    /// Returns the querier for the current route of a subscription.
-    fn querier(&self, subscription: &Arc<str>) -> Result<Arc<Querier>, String> {
-        let target = self.delivery(subscription)?.application;
+    /// Returns the querier for the current route of a subscription, and the client for its queries.
+    fn querier(
+        &self,
+        subscription: &Arc<str>,
+    ) -> Result<(Arc<Querier>, ApplicationClient), String> {
+        let route = self.delivery(subscription)?;
+        let target = route.application;
+        let is_at_least_once = self.board.is_at_least_once(subscription);
+        let writer = is_at_least_once.then(|| route.upstream.client.clone());
         let mut queriers = self.queries.by_subscription.lock();
         if let Some(querier) = queriers.get(subscription).filter(|it| it.target == target) {
-            return Ok(Arc::clone(querier));
+            let application = querier.application.with_positions_in(writer);
+            return Ok((Arc::clone(querier), application));
         }
         let application = ApplicationClient::new(Arc::clone(&self.queries.connect), &target)
             .map_err(|error| error.to_string())?;
@@ -411,7 +423,8 @@ impl LocalService {
             state: state.into(),
         });
         queriers.insert(Arc::clone(subscription), Arc::clone(&querier));
-        Ok(querier)
+        let application = querier.application.with_positions_in(writer);
+        Ok((querier, application))
     }
 }
 
@@ -435,6 +448,7 @@ impl Querier {
     /// Returns the response to a query that was sent at or after `since`. This method is cancel safe.
     async fn query(
         &self,
+        application: &ApplicationClient,
         key: &SubscribedStream,
         stream_id: StreamId,
         since: Instant,
@@ -448,7 +462,7 @@ impl Querier {
         sleep_until(state.next_at).await;
         let sent_at = Instant::now();
         state.next_at = sent_at + QUERY_GAP;
-        let result = cursor_request::query(&self.application, key, stream_id, QUERY_TIMEOUT).await;
+        let result = cursor_request::query(application, key, stream_id, QUERY_TIMEOUT).await;
         state
             .responses
             .retain(|_, (at, _)| at.elapsed() < TIMEOUT_MAX);

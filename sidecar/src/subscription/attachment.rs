@@ -218,6 +218,11 @@ impl AttachmentTask {
         // one.
         self.board.assignment_received(&self.subscription, number);
         self.board.set_epoch(&self.subscription, assignment.epoch);
+        // The cursors of a deleted subscription stay on the board until their workers have stopped.
+        if !assignment.streams.is_empty() {
+            self.board
+                .set_at_least_once(&self.subscription, assignment.at_least_once);
+        }
         let received_at = Instant::now();
         self.assignment.send_replace(Some(ReceivedAssignment {
             number,

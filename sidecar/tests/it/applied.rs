@@ -66,7 +66,7 @@ fn store(application: &FakeApplication, rows: &[(&str, pb::Position)]) {
 }
 
 /// Waits for [`END`], and returns the applied offset.
-async fn wait(pusher: &TestPusher, key: &str, timeout_ms: u32) -> Result<u64, Status> {
+pub(crate) async fn wait(pusher: &TestPusher, key: &str, timeout_ms: u32) -> Result<u64, Status> {
     let stream = "a".to_owned();
     let key = key.to_owned().into();
     let position = Some(at(END));

@@ -12,6 +12,7 @@ mod application;
 mod applied;
 mod archived;
 mod assignment;
+mod at_least_once;
 mod delivery;
 mod erased;
 mod fake_application;

@@ -11,7 +11,7 @@ use std::{fs, io};
 use anyhow::{Context, anyhow, bail, ensure};
 use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
-use pyramid_crds::subscription::{DeliveryMode, StartPosition, State, StreamRef};
+use pyramid_crds::subscription::{DeliveryMode, Guarantee, StartPosition, State, StreamRef};
 use pyramid_crds::{GROUP, Stream, Subscription, VERSION, quantity};
 use pyramid_protocol::ShardCount;
 use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
@@ -414,6 +414,13 @@ impl Objects {
             "delivery.pushTimeoutSeconds",
             spec.delivery.push_timeout_seconds,
         )?;
+        let at_least_once = spec.delivery.guarantee == Guarantee::AtLeastOnce;
+        ensure!(
+            !at_least_once
+                || (spec.delivery.mode == DeliveryMode::Exclusive
+                    && spec.target.http_path().is_some()),
+            "delivery.guarantee AtLeastOnce needs delivery.mode Exclusive and target.protocol HTTP"
+        );
         let subscription = pb::PutSubscription {
             name: local_name(local, &own, &object.name_any()),
             streams,
@@ -430,6 +437,7 @@ impl Objects {
             parking,
             shards: shards.get(),
             archived_only: spec.delivery.archived_only,
+            at_least_once,
             ..pb::PutSubscription::default()
         };
         Ok(Delivery {
@@ -524,7 +532,8 @@ mod tests {
         let spec = "spec: {streams: [{name: rates, namespace: bank}], \
                     streamSelector: {matchLabels: {a: b}}, \
                     onReject: {parkTo: {name: parked}}, skips: [], \
-                    delivery: {maxPushRecords: 5, archivedOnly: true}, \
+                    delivery: {maxPushRecords: 5, archivedOnly: true, \
+                    mode: Exclusive, guarantee: AtLeastOnce}, \
                     target: {protocol: HTTP, port: 8081, path: /push}}";
         let plan = plan(&[
             (
@@ -562,7 +571,7 @@ mod tests {
             ..
         } = &deliveries[0];
         assert_eq!(subscription.streams, ["bank/rates", "orders"]);
-        assert!(subscription.archived_only);
+        assert!(subscription.archived_only && subscription.at_least_once);
         assert_eq!(target.to_string(), "http://127.0.0.1:8081/push");
         assert_eq!(
             target.limits,
@@ -687,7 +696,17 @@ mod tests {
 
     #[test]
     fn mistakes_name_the_object_and_the_field() {
+        let guarantee =
+            "delivery.guarantee AtLeastOnce needs delivery.mode Exclusive and target.protocol HTTP";
         for (fields, expected) in [
+            (
+                "delivery: {guarantee: AtLeastOnce, mode: Exclusive}",
+                guarantee,
+            ),
+            (
+                "delivery: {guarantee: AtLeastOnce}, target: {protocol: HTTP}",
+                guarantee,
+            ),
             (
                 "target: {protocl: HTTP}",
                 "unknown field spec.target.protocl",

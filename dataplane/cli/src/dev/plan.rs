@@ -33,6 +33,11 @@ pub(super) struct PlanArgs {
     #[arg(long, requires = "subscribe")]
     archived_only: bool,
 
+    /// Post each record of --subscribe as a CloudEvent, which a status of 2xx acknowledges, and store
+    /// the position in Pyramid, like spec.delivery.guarantee. All targets must be HTTP.
+    #[arg(long, requires = "subscribe")]
+    at_least_once: bool,
+
     #[command(flatten)]
     parking: ParkingArgs,
 
@@ -151,6 +156,11 @@ impl Plan {
                     .any(|it| parking_of(&it.stream).is_some()),
             "--park-to requires --subscribe for another stream"
         );
+        let mode = if args.at_least_once {
+            pb::DeliveryMode::Exclusive
+        } else {
+            pb::DeliveryMode::Broadcast
+        };
         let mut plan = from_manifests;
         for SubscribeFlag {
             name,
@@ -162,9 +172,10 @@ impl Plan {
                 name: name.clone(),
                 streams: vec![stream.to_string()],
                 start_from: pb::StartFrom::Earliest.into(),
-                mode: pb::DeliveryMode::Broadcast.into(),
+                mode: mode.into(),
                 parking: parking_of(stream),
                 archived_only: args.archived_only,
+                at_least_once: args.at_least_once,
                 ..pb::PutSubscription::default()
             };
             plan.deliveries.push(Delivery {
@@ -263,6 +274,10 @@ impl Delivery {
         ensure!(
             is_exposed || is_loopback(&target.address),
             "{target} is not a loopback address; pass --expose to push there without TLS"
+        );
+        ensure!(
+            !subscription.at_least_once || target.http_path.is_some(),
+            "--at-least-once needs an HTTP target, such as http://{target}/"
         );
         let Some(pb::Parking { stream: parked, .. }) = &subscription.parking else {
             return Ok(());
@@ -384,6 +399,8 @@ mod tests {
             "--subscribe a=1 --park-to a",
             "--subscribe shop/a=1 --park-to p",
             "--park-to p",
+            "--at-least-once",
+            "--subscribe a=1 --at-least-once",
             "--allow-host a",
         ] {
             assert_eq!(routes(flags), None, "{flags}");

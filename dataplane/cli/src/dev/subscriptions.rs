@@ -91,11 +91,18 @@ async fn shards_to_declare(
     let current = admin.subscription(name).await?.map_or(0, |it| it.shards);
     // A subscription from a flag has no number.
     if (1..current).contains(&wanted.shards) {
-        let quoted = shell_quote(name);
+        let remedy = if wanted.at_least_once {
+            "give it another name".to_owned()
+        } else {
+            format!(
+                "empty the application's database (follow docs/guides/change-a-database.md), run \
+                 `pyramid sub rm {}`",
+                shell_quote(name)
+            )
+        };
         print_notice(&format!(
             "warning: subscription {name} keeps its {current} shards, because the number is never \
-             lowered; to start over, empty the application's database (follow \
-             docs/guides/change-a-database.md), run `pyramid sub rm {quoted}` and restart"
+             lowered; to start over, {remedy} and restart"
         ));
     }
     let at_start = initial

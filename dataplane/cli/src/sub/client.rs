@@ -1,8 +1,9 @@
 //! Reads and changes subscriptions on the backend that the flags select.
 
 use pyramid_protocol::StreamName;
+use pyramid_protocol::pb::v1 as pb;
 
-use super::model::{Change, Subscription, SubscriptionName, Summary};
+use super::model::{Change, RemovedSubscription, Subscription, SubscriptionName, Summary};
 #[cfg(feature = "kubernetes")]
 use super::objects;
 use super::writer;
@@ -111,6 +112,42 @@ impl SubscriptionClient {
         }
     }
 
+    /// Returns the full names of all streams of the subscription, sorted.
+    pub(super) async fn streams(&mut self, name: &SubscriptionName) -> anyhow::Result<Vec<String>> {
+        match self {
+            Self::Writer(_, admin) => Ok(writer::declaration(admin, name).await?.streams),
+            #[cfg(feature = "kubernetes")]
+            Self::Cluster(cluster) => objects::streams(cluster, name).await,
+        }
+    }
+
+    /// Works like [`Self::stream_target`], with a service account that may use the subscription.
+    pub(super) async fn consumer_target(
+        &mut self,
+        name: &SubscriptionName,
+        stream: &StreamName,
+    ) -> anyhow::Result<WriterTarget> {
+        #[cfg(feature = "kubernetes")]
+        if let Self::Cluster(cluster) = self {
+            cluster.account = objects::consumer_account(cluster, name).await?;
+        }
+        self.stream_target(name, stream).await
+    }
+
+    /// Moves positions back, and returns the number of shards that have moved. `target` must be from
+    /// [`Self::consumer_target`].
+    pub(super) async fn replay(
+        &mut self,
+        target: &WriterTarget,
+        request: pb::ReplayRequest,
+    ) -> anyhow::Result<u32> {
+        match self {
+            Self::Writer(_, admin) => admin.replay(request).await,
+            #[cfg(feature = "kubernetes")]
+            Self::Cluster(_) => Ok(target.client().await?.replay(request).await?.moved_shards),
+        }
+    }
+
     /// Applies a change without overwriting concurrent ones. Returns whether it had an effect.
     pub(super) async fn update(
         &mut self,
@@ -124,8 +161,11 @@ impl SubscriptionClient {
         }
     }
 
-    /// Deletes a subscription and returns the number of skips that it had.
-    pub(super) async fn remove(&mut self, name: &SubscriptionName) -> anyhow::Result<usize> {
+    /// Deletes a subscription.
+    pub(super) async fn remove(
+        &mut self,
+        name: &SubscriptionName,
+    ) -> anyhow::Result<RemovedSubscription> {
         match self {
             Self::Writer(_, admin) => writer::remove(admin, name).await,
             #[cfg(feature = "kubernetes")]

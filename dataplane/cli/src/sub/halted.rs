@@ -27,7 +27,7 @@ Examples:
 After a recovery, an application may have applied records that the Writer has lost. APPLIED-TOO-MUCH
 shows their offsets, for all shards and Pods together. Undo their effects first, because a producer
 may append them again; see docs/guides/change-a-database.md. Then --move lets the application
-continue at the first of these offsets.
+continue at the first of these offsets. An at-least-once subscription continues there by itself.
 
 Like `pyramid sub move`, it removes each move once the application has continued, and leaves it in
 place after 60 s without progress. It also removes the moves that an earlier failover has left.

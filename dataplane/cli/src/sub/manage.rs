@@ -1,7 +1,9 @@
 //! `pyramid sub apply`, `scale`, `remove`, `pause`, `resume` and `retry`.
 
 use anyhow::ensure;
-use pyramid_protocol::limits::{PARKED_IN_A_ROW_MAX, SHARDS_MAX, SUBSCRIPTION_STREAMS_MAX};
+use pyramid_protocol::limits::{
+    PARKED_IN_A_ROW_MAX, SHARDS_MAX, SUBSCRIPTION_STREAMS_MAX, UNUSED_POSITIONS_RETENTION_MS,
+};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{ShardCount, StreamName};
 use pyramid_runtime::{Clock, SystemClock};
@@ -16,12 +18,15 @@ use crate::backend::BackendArgs;
 use crate::dev_dir::certificates::IdentityArg;
 use crate::output::{Output, confirm, format_time, pluralize, print_notice};
 
+const POSITIONS_RETENTION_DAYS: u64 = UNUSED_POSITIONS_RETENTION_MS / 86_400_000;
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid sub apply billing --stream orders --attach spiffe://example.org/ns/shop/sa/billing
   pyramid sub apply billing --stream orders --attach billing --park-to orders-parked
   pyramid sub apply billing --stream orders --attach billing --mode Exclusive --shards 8
+  pyramid sub apply mailer --stream orders --attach mailer --at-least-once
 
 With that identity, `pyramid-pusher --subscriptions billing` can then push the streams that it may
 read; allow that with `pyramid stream grant --read`. Repeating the command replaces these settings,
@@ -43,7 +48,8 @@ pub(super) struct ApplyArgs {
     attach: Vec<IdentityArg>,
 
     /// Which of the attached pushers receive a record.
-    #[arg(long, value_enum, default_value_t = DeliveryMode::Broadcast, value_name = "MODE")]
+    #[arg(long, value_enum, default_value_t = DeliveryMode::Broadcast, value_name = "MODE",
+        default_value_if("at_least_once", "true", "Exclusive"))]
     mode: DeliveryMode,
 
     /// Divide each stream by key into 1, 2, 4, ... 64 shards, which are pushed in parallel. The
@@ -60,6 +66,11 @@ pub(super) struct ApplyArgs {
     /// were not archived, unless their producer resends them.
     #[arg(long)]
     archived_only: bool,
+
+    /// Post each record to an HTTP endpoint as a CloudEvent, which a status of 2xx acknowledges, and
+    /// store the position in the Writer. It implies --mode Exclusive, and cannot be changed later.
+    #[arg(long)]
+    at_least_once: bool,
 
     #[command(flatten)]
     parking: ParkingArgs,
@@ -145,7 +156,10 @@ Examples:
   pyramid sub remove billing
 
 Its pushers stop pushing, and its skips are deleted. The streams and the applications' positions
-are not affected. On a cluster, this deletes the Subscription object.")]
+are not affected. On a cluster, this deletes the Subscription object.
+
+The positions of an at-least-once subscription stay for 7 days, and a new one of its name continues
+at them.")]
 pub(super) struct RemoveArgs {
     /// Name of the subscription.
     name: String,
@@ -206,8 +220,13 @@ pub(super) async fn apply(
         shards,
         start_from,
         archived_only,
+        at_least_once,
         parking,
     } = args;
+    ensure!(
+        !at_least_once || matches!(mode, DeliveryMode::Exclusive),
+        "--at-least-once needs --mode Exclusive"
+    );
     ensure!(
         !attach.is_empty() || *admin.caller() == CallerIdentity::Anonymous,
         "no pusher could attach; pass --attach with the identity in its certificate"
@@ -232,6 +251,7 @@ pub(super) async fn apply(
         start_from: start_from.into(),
         mode: mode.into(),
         archived_only,
+        at_least_once,
         service_accounts,
         parking: parking.to_request(),
         shards: shards.map_or(0, ShardCount::get),
@@ -253,15 +273,19 @@ pub(super) async fn scale(
     let mut client = SubscriptionClient::open(backend).await?;
     let name = client.resolve(&args.name);
     let shards = args.shards.get();
-    let summary = client.get(&name, 1).await?.summary;
+    let subscription = client.get(&name, 1).await?;
+    let summary = subscription.summary;
     if is_raise(&name, summary.shards, shards)? {
         check_total(&summary, shards)?;
         if !args.yes {
-            print_notice(
+            print_notice(if subscription.at_least_once {
+                "The number of shards can never be lowered again. The endpoint gets more requests \
+                 at once, and the raise can repeat as many records as a crash."
+            } else {
                 "The number of shards can never be lowered again. Check the handler with `pyramid \
                  test-app` first: if it ignores `cursor` or `positions`, delivery halts until it \
-                 is fixed.",
-            );
+                 is fixed."
+            });
             confirm(&format!("Raise subscription {name} to {shards} shards?")).await?;
         }
     }
@@ -311,13 +335,21 @@ pub(super) async fn remove(
         ));
         confirm(&format!("Remove subscription {name}?")).await?;
     }
-    let skips = client.remove(&name).await?;
+    let removed = client.remove(&name).await?;
+    let skips = removed.skip_count;
     let more = match skips {
         0 => String::new(),
         _ => format!(" and its {}", pluralize(skips as u64, "skip")),
     };
     let json = name.to_json(&json!({ "removed_skip_count": skips }));
-    output.print(&format!("removed subscription {name}{more}"), &json)
+    let mut lines = vec![format!("removed subscription {name}{more}")];
+    if removed.at_least_once {
+        lines.push(format!(
+            "Its positions stay for {POSITIONS_RETENTION_DAYS} days, and a new at-least-once \
+             subscription of this name continues at them."
+        ));
+    }
+    output.print_all(lines, [json])
 }
 
 pub(super) async fn set_paused(

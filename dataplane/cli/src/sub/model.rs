@@ -62,6 +62,13 @@ impl SubscriptionName {
         anyhow!("subscription {self} not found; list subscriptions with `pyramid sub ls{flag}`")
     }
 
+    pub(super) fn lacks_stream(&self, stream: &str) -> anyhow::Error {
+        anyhow!(
+            "subscription {self} does not deliver stream {stream}; see its streams with `pyramid \
+             sub status {self}`"
+        )
+    }
+
     pub(super) fn keeps_changing(&self) -> anyhow::Error {
         anyhow!("another client keeps changing subscription {self}; run the command again")
     }
@@ -138,6 +145,7 @@ impl Summary {
 pub(super) struct Subscription {
     pub(super) summary: Summary,
     pub(super) archived_only: bool,
+    pub(super) at_least_once: bool,
     pub(super) park_to: Option<String>,
     pub(super) skips: Vec<Skip>,
     pub(super) streams: Vec<StreamProgress>,
@@ -213,6 +221,12 @@ impl Subscription {
             && self.is_left_over(skip)
             && rows.all(|it| it.state.is_some() && !it.is(PushState::Asking) && !it.is_halted())
     }
+}
+
+/// What a subscription had when it was deleted.
+pub(super) struct RemovedSubscription {
+    pub(super) skip_count: usize,
+    pub(super) at_least_once: bool,
 }
 
 /// The positions of one epoch that a stream does not contain, of all shards and Pods together.

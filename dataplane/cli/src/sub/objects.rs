@@ -3,23 +3,24 @@
 //! Every request uses the caller's own permissions, so Kubernetes authorizes and audits it. The
 //! progress is what the operator last wrote to the status.
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, Preconditions};
 use kube::core::Selector;
 use kube::{Api, ResourceExt};
 use pyramid_crds::condition::{find, types};
-use pyramid_crds::subscription::{self as crd, State, StreamLag, SubscriptionStatus};
+use pyramid_crds::subscription::{self as crd, Guarantee, State, StreamLag, SubscriptionStatus};
 use pyramid_crds::{Stream, Subscription as Object, annotation};
 use pyramid_protocol::key;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use serde_json::{Map, Value, json};
 
 use super::model::{
-    Change, Divergence, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
-    UPDATE_ATTEMPTS_MAX,
+    Change, Divergence, RemovedSubscription, Settings, Skip, StreamProgress, Subscription,
+    SubscriptionName, Summary, UPDATE_ATTEMPTS_MAX,
 };
 use crate::cluster::streams::format_condition;
-use crate::cluster::{ALL_NAMESPACES, ChartRole, Cluster, explain_api_error};
+use crate::cluster::{ALL_NAMESPACES, ChartRole, Cluster, DEFAULT_ACCOUNT, explain_api_error};
 use crate::output::print_notice;
 
 /// The name under which changes appear in the object's `managedFields`.
@@ -119,17 +120,67 @@ pub(super) async fn has_stream(
     let (Some(selector), Some(local_name)) = (spec.stream_selector, local_name) else {
         return Ok(false);
     };
-    let selector = Selector::try_from(selector).context("parse spec.streamSelector")?;
-    let params = ListParams::default()
-        .labels_from(&selector)
-        .fields(&format!("metadata.name={local_name}"));
-    match Api::<Stream>::namespaced(cluster.client.clone(), own)
-        .list(&params)
-        .await
-    {
-        Ok(found) => Ok(!found.items.is_empty()),
-        Err(error) => Err(explain_api_error(cluster, &error, &ChartRole::VIEW, own).await),
+    let params = ListParams::default().fields(&format!("metadata.name={local_name}"));
+    Ok(!select(cluster, own, selector, params).await?.is_empty())
+}
+
+pub(super) async fn streams(
+    cluster: &Cluster,
+    name: &SubscriptionName,
+) -> anyhow::Result<Vec<String>> {
+    let spec = fetch(cluster, name).await?.spec;
+    let own = namespace(name);
+    let full_name = |it: &crd::StreamRef| format!("{}/{}", it.namespace_or(own), it.name);
+    let mut streams = Vec::new();
+    if let Some(selector) = spec.stream_selector {
+        streams = select(cluster, own, selector, ListParams::default()).await?;
     }
+    let parking = spec.on_reject.map(|it| full_name(&it.park_to));
+    streams.retain(|it| Some(it) != parking.as_ref());
+    streams.extend(spec.streams.iter().flatten().map(full_name));
+    streams.sort_unstable();
+    streams.dedup();
+    Ok(streams)
+}
+
+/// Returns the full names of the Streams that match both `selector` and `params`.
+async fn select(
+    cluster: &Cluster,
+    namespace: &str,
+    selector: LabelSelector,
+    params: ListParams,
+) -> anyhow::Result<Vec<String>> {
+    let selector = Selector::try_from(selector).context("parse spec.streamSelector")?;
+    let api = Api::<Stream>::namespaced(cluster.client.clone(), namespace);
+    let full_name = |it: &Stream| format!("{namespace}/{}", it.name_any());
+    match api.list(&params.labels_from(&selector)).await {
+        Ok(found) => Ok(found.items.iter().map(full_name).collect()),
+        Err(error) => Err(explain_api_error(cluster, &error, &ChartRole::VIEW, namespace).await),
+    }
+}
+
+/// Returns a service account that may use the Subscription.
+pub(super) async fn consumer_account(
+    cluster: &Cluster,
+    name: &SubscriptionName,
+) -> anyhow::Result<String> {
+    let allowed = fetch(cluster, name).await?.spec.service_accounts;
+    choose_account(&cluster.account, &allowed.unwrap_or_default())
+}
+
+/// Replaces only the default account. An empty list allows all accounts.
+fn choose_account(current: &str, allowed: &[String]) -> anyhow::Result<String> {
+    let is_listed = allowed.iter().any(|it| it == current);
+    let Some(first) = allowed.first().filter(|_| !is_listed) else {
+        return Ok(current.to_owned());
+    };
+    ensure!(
+        current == DEFAULT_ACCOUNT,
+        "service account {current} may not use the Subscription; pass --service-account with one \
+         of: {}",
+        allowed.join(", ")
+    );
+    Ok(first.clone())
 }
 
 pub(super) async fn update(
@@ -165,7 +216,10 @@ pub(super) async fn update(
     Err(name.keeps_changing())
 }
 
-pub(super) async fn remove(cluster: &Cluster, name: &SubscriptionName) -> anyhow::Result<usize> {
+pub(super) async fn remove(
+    cluster: &Cluster,
+    name: &SubscriptionName,
+) -> anyhow::Result<RemovedSubscription> {
     let object = fetch(cluster, name).await?;
     let same_object = Preconditions {
         uid: object.uid(),
@@ -173,7 +227,10 @@ pub(super) async fn remove(cluster: &Cluster, name: &SubscriptionName) -> anyhow
     };
     let params = DeleteParams::default().preconditions(same_object);
     match api(cluster, name).delete(&name.name, &params).await {
-        Ok(_) => Ok(object.spec.skips.len()),
+        Ok(_) => Ok(RemovedSubscription {
+            skip_count: object.spec.skips.len(),
+            at_least_once: object.spec.delivery.guarantee == Guarantee::AtLeastOnce,
+        }),
         Err(error) => Err(explain(cluster, name, &error, &ChartRole::EDIT).await),
     }
 }
@@ -344,6 +401,7 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
     Ok(Subscription {
         summary,
         archived_only: object.spec.delivery.archived_only,
+        at_least_once: object.spec.delivery.guarantee == Guarantee::AtLeastOnce,
         park_to: park_to.map(|it| format!("{}/{}", it.namespace_or(&own), it.name)),
         skips,
         streams_omitted: rows - streams.len() as u64,
@@ -504,6 +562,15 @@ mod tests {
         ] {
             assert_eq!(describe(streams, conditions), (state, message.to_owned()));
         }
+    }
+
+    #[test]
+    fn only_the_default_account_is_replaced() {
+        let allowed = ["a", "b"].map(str::to_owned);
+        assert_eq!(choose_account("default", &allowed).unwrap(), "a");
+        assert_eq!(choose_account("b", &allowed).unwrap(), "b");
+        assert_eq!(choose_account("c", &[]).unwrap(), "c");
+        assert!(choose_account("c", &allowed).is_err());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads what a skip or a move refers to, and formats a record for a terminal.
+//! Reads what a skip, a move or a replay refers to, and formats a record for a terminal.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -173,7 +173,16 @@ pub(super) async fn read_range(
     target: &WriterTarget,
     stream: &StreamName,
 ) -> anyhow::Result<StreamRange> {
-    let mut reader = open(target, stream, Start::LastRecords(0), 1).await?;
+    Ok(locate(target, stream, Start::LastRecords(0)).await?.0)
+}
+
+/// Returns the range of a stream, and the offset at which a read from `start` begins.
+pub(super) async fn locate(
+    target: &WriterTarget,
+    stream: &StreamName,
+    start: Start,
+) -> anyhow::Result<(StreamRange, u64)> {
+    let mut reader = open(target, stream, start, 1).await?;
     while let Some(event) = reader.next().await {
         match event.map_err(|error| explain(target, stream, error))? {
             ReadEvent::Started { is_stale: true, .. } => return Err(no_leader()),
@@ -187,10 +196,11 @@ pub(super) async fn read_range(
                     offset: first_offset.get(),
                     ..position.into()
                 };
-                return Ok(StreamRange {
+                let range = StreamRange {
                     first,
                     next_offset: next_offset.get(),
-                });
+                };
+                return Ok((range, position.offset.get()));
             }
             ReadEvent::Batches(_) | ReadEvent::CaughtUp(_) | ReadEvent::Interrupted(_) => {}
         }

@@ -95,6 +95,7 @@ Examples:
 Delivery halts if the stream lacks the application's position, because it was trimmed, recreated or
 recovered with data loss, or if the next records are lost. `pyramid sub status` then prints this
 command with both positions. After a recovery, `pyramid sub halted` moves many at once.
+To move an at-least-once subscription back, or to replace its lost positions, use `pyramid sub replay`.
 
 A move accepts that the application's data no longer matches the stream. If that is not acceptable,
 rebuild the data instead. The move applies only while an application is halted at exactly --from,
@@ -187,8 +188,7 @@ impl SubscribedStream {
         let name = &subscription.summary.name;
         ensure!(
             client.has_stream(name, stream.as_str()).await?,
-            "subscription {name} does not deliver stream {stream}; see its streams with `pyramid \
-             sub status {name}`"
+            name.lacks_stream(stream.as_str())
         );
         Ok(())
     }

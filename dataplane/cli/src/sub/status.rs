@@ -154,6 +154,7 @@ fn status_json(subscription: &Subscription) -> Value {
     let mut object = summary_json(&subscription.summary);
     let details = [
         ("archived_only", json!(subscription.archived_only)),
+        ("at_least_once", json!(subscription.at_least_once)),
         ("park_to", json!(subscription.park_to)),
         (
             "skips",
@@ -214,6 +215,7 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
     let Subscription {
         summary,
         archived_only,
+        at_least_once,
         park_to,
         skips,
         streams,
@@ -237,6 +239,7 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
             pluralize(*streams_omitted, "more row")
         ));
     }
+    details.extend(at_least_once.then(|| "Delivers at least once".to_owned()));
     details.extend(archived_only.then(|| "Delivers only archived records".to_owned()));
     details.extend(park_to.iter().map(|to| format!("Parking target: {to}")));
     if !skips.is_empty() {
@@ -473,6 +476,7 @@ mod tests {
         Subscription {
             summary,
             archived_only: false,
+            at_least_once: false,
             park_to: Some("parked".to_owned()),
             skips: vec![
                 Skip {

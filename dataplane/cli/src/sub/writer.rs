@@ -6,8 +6,8 @@ use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{Grantee, SpiffeId};
 
 use super::model::{
-    Change, Divergence, Settings, Skip, StreamProgress, Subscription, SubscriptionName, Summary,
-    UPDATE_ATTEMPTS_MAX, is_raise,
+    Change, Divergence, RemovedSubscription, Settings, Skip, StreamProgress, Subscription,
+    SubscriptionName, Summary, UPDATE_ATTEMPTS_MAX, is_raise,
 };
 use crate::admin::AdminConnection;
 use crate::output::{print_notice, shell_quote};
@@ -56,6 +56,7 @@ pub(super) async fn list(
             summary: to_summary(&stats),
             skips: to_settings(&declared).skips,
             archived_only: declared.archived_only,
+            at_least_once: declared.at_least_once,
             park_to: declared.parking.map(|parking| parking.stream),
             streams_omitted: stats.streams_omitted.into(),
             streams: stats.streams.into_iter().map(to_progress).collect(),
@@ -122,6 +123,17 @@ pub(crate) async fn declare(
         let Some(old) = old else {
             return Ok(Some(wanted.clone()));
         };
+        if old.at_least_once != wanted.at_least_once {
+            let guarantee = if old.at_least_once {
+                "AtLeastOnce (--at-least-once)"
+            } else {
+                "ExactlyOnce"
+            };
+            bail!(
+                "subscription {name} has the guarantee {guarantee}, which cannot be changed; keep \
+                 it, use another name, or first run `pyramid sub rm {name}` while the Writer is up"
+            );
+        }
         let new = pb::PutSubscription {
             object: old.object.clone(),
             ..wanted.clone()
@@ -194,12 +206,15 @@ async fn put(
 pub(super) async fn remove(
     admin: &mut AdminConnection,
     name: &SubscriptionName,
-) -> anyhow::Result<usize> {
+) -> anyhow::Result<RemovedSubscription> {
     let declared = declaration(admin, name).await?;
     admin
         .delete_subscription(&name.name, declared.object.unwrap_or_default())
         .await?;
-    Ok(declared.skips.len())
+    Ok(RemovedSubscription {
+        skip_count: declared.skips.len(),
+        at_least_once: declared.at_least_once,
+    })
 }
 
 fn to_settings(declared: &pb::PutSubscription) -> Settings {

@@ -169,6 +169,12 @@ impl ExampleSandbox {
                 self.shell("pyramid sub apply billing --stream orders --attach pusher")
                     .ok();
             }
+            "sub replay" => {
+                self.shell(
+                    "pyramid sub apply mailer --stream orders --attach pusher --at-least-once",
+                )
+                .ok();
+            }
             "sub unskip" => {
                 let skip = "pyramid sub skip dev-orders --stream orders --offset 9 --reason test";
                 let outcome = self.shell(&format!("{skip} --yes"));
@@ -334,8 +340,8 @@ fn every_help_example_runs() {
 fn dev_help_groups_its_flags() {
     let expected = [
         "Options: --data-dir --replicas --output --help --version",
-        "Subscription options: --subscribe --archived-only --park-to --park-max-in-a-row --filename \
-         --namespace --target",
+        "Subscription options: --subscribe --archived-only --at-least-once --park-to \
+         --park-max-in-a-row --filename --namespace --target",
         "Network options: --listen --admin-listen --local-listen --ops-listen --pusher-ops-listen \
          --console-port --allow-host --expose",
         "Object store options: --object-store --store-prefix --store-endpoint --store-region \

@@ -459,6 +459,56 @@ fn archived_only_is_declared_shown_and_delivered() {
 }
 
 #[test]
+fn guarantee_is_declared_kept_and_immutable() {
+    let dev =
+        DevProcess::start_with(&["--subscribe=orders=http://127.0.0.1:1/", "--at-least-once"]);
+    sub(&dev, "pause dev-orders").ok();
+    sub(&dev, "scale dev-orders --shards 2 --yes").ok();
+    assert_eq!(status(&dev)["at_least_once"], json!(true));
+    assert!(sub(&dev, "status").ok().contains("at least once"));
+    let apply = "apply dev-orders --stream orders --attach pusher";
+    let refused = |arguments: &str| sub(&dev, arguments).expect_failure(1);
+    assert!(refused(apply).contains("has the guarantee AtLeastOnce"));
+    assert!(sub(&dev, "rm dev-orders").ok().contains("stay for 7 days"));
+
+    sub(&dev, apply).ok();
+    let apply = format!("{apply} --at-least-once");
+    assert!(refused(&apply).contains("has the guarantee ExactlyOnce"));
+    assert!(refused(&format!("{apply} --mode Broadcast")).contains("needs --mode Exclusive"));
+    assert!(refused("replay dev-orders --from-offset 0").contains("change-a-database.md"));
+}
+
+#[test]
+fn replay_moves_only_back_and_needs_no_pusher() {
+    let dev = DevProcess::start().with_orders(&["a", "b", "c", "d"]);
+    dev.run(["stream", "create", "other"]).ok();
+    let trim = dev.run(["stream", "trim", "orders", "1", "--yes"]);
+    assert_eq!(trim.code, Some(0), "{trim:?}");
+    let apply = "apply mailer --stream orders --stream other --attach pusher --at-least-once";
+    sub(&dev, &format!("{apply} --shards 2 --start-from Latest")).ok();
+    let replay = |flags: &str| sub(&dev, &format!("replay mailer {flags}"));
+    for (flags, expected) in [
+        ("--from-offset 1", "pass --stream"),
+        ("--stream x --from-offset 1", "does not deliver stream x"),
+        ("--stream orders --from-offset 0", "must be from 1 to 4"),
+        ("--stream orders --from-offset 5", "must be from 1 to 4"),
+        ("--stream orders --from-offset 1", "pass --yes"),
+    ] {
+        let error = replay(flags).expect_failure(1);
+        assert!(error.contains(expected), "{flags}: {error}");
+    }
+    for (offset, expected) in [(4, "moved 2 "), (2, "moved 2 "), (3, "nothing moved ")] {
+        let result = replay(&format!("--stream orders --from-offset {offset} --yes"));
+        assert!(result.stdout.starts_with(expected), "{result:?}");
+    }
+    let result = replay("--from-time 1d --yes");
+    let expected = "moved 2 shards of stream orders to offset 1\n\
+                    moved 2 shards of stream other to offset 0\n";
+    assert_eq!(result.stdout, expected, "{result:?}");
+    assert_eq!(result.stderr.matches("is trimmed before").count(), 1);
+}
+
+#[test]
 fn dev_parks_rejected_records_up_to_the_limit() {
     let application = Application::start();
     let dev = DevProcess::start_with(&[

@@ -186,6 +186,33 @@ impl Writer for FakeWriterService {
         Ok(Response::new(Box::pin(messages)))
     }
 
+    async fn get_position(
+        &self,
+        request: Request<pb::GetPositionRequest>,
+    ) -> Result<Response<pb::GetPositionResponse>, Status> {
+        ensure_leader(&self.0.lock())?;
+        let response = self.0.lock().get_position(request.into_inner())?;
+        Ok(Response::new(response))
+    }
+
+    async fn store_position(
+        &self,
+        request: Request<pb::StorePositionRequest>,
+    ) -> Result<Response<pb::StorePositionResponse>, Status> {
+        ensure_leader(&self.0.lock())?;
+        let response = self
+            .0
+            .change(|it| it.store_position(request.into_inner()))?;
+        Ok(Response::new(response))
+    }
+
+    async fn replay(
+        &self,
+        _request: Request<pb::ReplayRequest>,
+    ) -> Result<Response<pb::ReplayResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
     async fn get_stream(
         &self,
         request: Request<pb::GetStreamRequest>,

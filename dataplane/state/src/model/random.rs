@@ -1,5 +1,6 @@
 //! Applies random logs to State and to the model, and compares the results.
 
+mod acknowledged;
 mod cursors;
 
 use std::collections::BTreeMap;
@@ -28,7 +29,7 @@ const CURSOR_ENTRIES_PER_CASE: u64 = 16;
 const PRODUCER_LIMIT_PERIOD: u64 = 100;
 
 /// The outcomes that a run must cover.
-const OUTCOME_KINDS: [&str; 69] = [
+const OUTCOME_KINDS: [&str; 74] = [
     "Appended",
     "Duplicate(None",
     "Duplicate(Some",
@@ -64,6 +65,8 @@ const OUTCOME_KINDS: [&str; 69] = [
     "control CursorsChanged",
     "control SubscriptionPut",
     "control SubscriptionDeleted",
+    "control PositionStored",
+    "control Replayed",
     "control FeatureLevelSet",
     "control EpochStarted",
     "control IncarnationSet",
@@ -91,6 +94,9 @@ const OUTCOME_KINDS: [&str; 69] = [
     "control Refused(UnknownProducer",
     "control Refused(TooManyProducers",
     "control Refused(NoCursor",
+    "control Refused(WrongPosition",
+    "control Refused(PositionsLost",
+    "control Refused(Drained",
     "control Refused(StaleSnapshot",
     "control Refused(FeatureLevelDowngrade",
     "control Refused(IncarnationMismatch",
@@ -220,6 +226,7 @@ impl TestCase {
             }
         }
         self.compare();
+        self.run_positions();
         assert_eq!(self.state.hash(), self.unrestored_state.hash());
     }
 

@@ -26,10 +26,10 @@ use tonic::{Request, Response, Status};
 use self::list_config::list_page;
 use crate::api::audit::ConnectionAudit;
 use crate::api::audited::{stream_event, subscription_event};
-use crate::api::cursors;
 use crate::api::streams::{
     ID_ATTEMPTS_MAX, page_len, remove_producers, stream_info, unexpected_outcome,
 };
+use crate::api::{cursors, positions};
 use crate::log::appender::TransferError;
 use crate::log::handover;
 use crate::member::lag::LagSnapshot;
@@ -487,6 +487,17 @@ impl Admin for AdminService {
         let command = Command::DeleteSubscription(stored::DeleteSubscription { name });
         member.command(command).await?;
         Ok(Response::new(pb::DeleteSubscriptionResponse {}))
+    }
+
+    async fn replay(
+        &self,
+        request: Request<pb::AdminReplayRequest>,
+    ) -> Result<Response<pb::ReplayResponse>, Status> {
+        let request = request.into_inner();
+        let member = self.leader(&request.cluster_id).await?;
+        let request = request.request.unwrap_or_default();
+        let response = positions::replay(&member, &Caller::Local, request).await?;
+        Ok(Response::new(response))
     }
 
     async fn list_config(

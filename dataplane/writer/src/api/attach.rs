@@ -429,11 +429,15 @@ fn base_assignment(
             ..Default::default()
         }
     });
+    let replays = declared.streams.iter().filter(|_| declared.at_least_once);
+    let replays = replays.map(|stream| state.replay_index(&declared.name, stream));
     pb::Assignment {
         streams: streams.collect(),
         start_from: pb::StartFrom::from(declared.start_from()).into(),
         paused: declared.paused,
         archived_only: declared.archived_only,
+        at_least_once: declared.at_least_once,
+        replay_index: replays.max().unwrap_or(0),
         mode: pb::DeliveryMode::from(declared.mode()).into(),
         push_timeout_ms: declared.push_timeout_ms,
         retry_token: declared.retry_token.clone(),

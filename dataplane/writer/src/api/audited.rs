@@ -98,9 +98,15 @@ audited! {
         |it, event| Change(with_producers(event, Some(it)));
     ChangeCursors: change_cursors(pb::ChangeCursorsRequest) -> pb::ChangeCursorsResponse =
         |it, event| Change(with_cursors(event, Some(it)));
+    Replay: replay(pb::ReplayRequest) -> pb::ReplayResponse =
+        |it, event| Change(with_replay(event, Some(it)));
 
     GetStream: get_stream(pb::GetStreamRequest) -> pb::StreamInfo =
         |it, event| Query(event.stream(&it.stream));
+    GetPosition: get_position(pb::GetPositionRequest) -> pb::GetPositionResponse =
+        |it, event| Query(event.stream(&it.stream).subscription(&it.subscription));
+    StorePosition: store_position(pb::StorePositionRequest) -> pb::StorePositionResponse =
+        |it, event| Query(event.stream(&it.stream).subscription(&it.subscription));
     InitProducer: init_producer(pb::InitProducerRequest) -> pb::InitProducerResponse =
         |it, event| Query(event.stream(&it.stream));
     ListCursors: list_cursors(pb::ListCursorsRequest) -> pb::ListCursorsResponse =
@@ -132,6 +138,8 @@ audited! {
         |it, event| Change(with_cursors(event, it.request.as_ref()));
     DeleteSubscription: delete_subscription(pb::DeleteSubscriptionRequest)
         -> pb::DeleteSubscriptionResponse = |it, event| Change(event.subscription(&it.name));
+    Replay: replay(pb::AdminReplayRequest) -> pb::ReplayResponse =
+        |it, event| Change(with_replay(event, it.request.as_ref()));
     Bootstrap: bootstrap(pb::BootstrapRequest) -> pb::BootstrapResponse =
         |it, event| Change(event.detail("ignore_other_clusters", it.ignore_other_clusters));
     Recover: recover(pb::RecoverRequest) -> pb::RecoverResponse =
@@ -237,6 +245,14 @@ fn with_cursors(event: Event, request: Option<&pb::ChangeCursorsRequest>) -> Eve
         Some(CursorChange::AllowNew(allow)) => event.detail("allow_new", allow),
         None => event,
     }
+}
+
+fn with_replay(event: Event, request: Option<&pb::ReplayRequest>) -> Event {
+    let Some(request) = request else { return event };
+    event
+        .stream(&request.stream)
+        .subscription(&request.subscription)
+        .optional("from", request.from.map(|it| it.offset))
 }
 
 fn with_recovery(event: Event, request: &pb::RecoverRequest) -> Event {

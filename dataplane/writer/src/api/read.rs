@@ -56,6 +56,7 @@ use self::failures::{
 use self::form::BatchForm;
 use self::limit::ReadLimit;
 use self::start::start_offset;
+pub(super) use self::start::{check_epoch, check_range};
 use crate::api::streams::{existing_stream, parse_name, resolve};
 use crate::log::appender::Leadership;
 use crate::log::live;

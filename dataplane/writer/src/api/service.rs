@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::api::append::Session;
 use crate::api::audit::ConnectionAudit;
 use crate::api::limits::{MessageStream, respond, until_interrupted};
-use crate::api::{attach, cursors, erase, precheck, read, streams};
+use crate::api::{attach, cursors, erase, positions, precheck, read, streams};
 use crate::member::permissions::Caller;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryAccount;
@@ -130,6 +130,36 @@ impl Writer for WriterService {
             attach::responses(member, caller, account, requests, &leadership)
                 .inspect_ok(move |response| audit.observe_attach(response)),
             open,
+        ))
+    }
+
+    async fn get_position(
+        &self,
+        request: Request<pb::GetPositionRequest>,
+    ) -> Result<Response<pb::GetPositionResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(
+            positions::get(&member, &caller, request.get_ref()).await?,
+        ))
+    }
+
+    async fn store_position(
+        &self,
+        request: Request<pb::StorePositionRequest>,
+    ) -> Result<Response<pb::StorePositionResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(
+            positions::store(&member, &caller, request.into_inner()).await?,
+        ))
+    }
+
+    async fn replay(
+        &self,
+        request: Request<pb::ReplayRequest>,
+    ) -> Result<Response<pb::ReplayResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(
+            positions::replay(&member, &caller, request.into_inner()).await?,
         ))
     }
 

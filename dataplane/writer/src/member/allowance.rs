@@ -4,12 +4,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_runtime::Threads;
 use pyramid_state::Tenant;
 use pyramid_wal::WalUsage;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::sleep;
 
 use crate::log::admission::{Admission, Permit};
 use crate::member::permissions::Caller;
@@ -25,6 +27,9 @@ const BULK_TURNS: usize = 8;
 /// The number of commands that a tenant may have in the appender. Further ones wait in their calls, so
 /// they neither delay the commands of others nor pass the check of the metadata.
 const TENANT_COMMANDS_MAX: usize = 64;
+
+/// The minimum time between two replays of a tenant. Each wakes all watchers of the configuration.
+const REPLAY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The allowances of the active tenants.
 pub(crate) struct Allowances {
@@ -47,6 +52,7 @@ pub(crate) struct Allowance {
     /// The turns for the short steps of reads, watches and lists, and for large `Attach` messages.
     pub(crate) steps: Turns,
     commands: Turns,
+    replays: Turns,
 }
 
 impl Allowances {
@@ -76,6 +82,7 @@ impl Allowances {
             bulk: Turns::new(self.threads, BULK_TURNS),
             steps: Turns::new(self.threads, STEP_TURNS),
             commands: Turns::new(self.threads, TENANT_COMMANDS_MAX),
+            replays: Turns::new(self.threads, 1),
         });
         tenants.insert(tenant, Arc::clone(&allowance));
         allowance
@@ -103,6 +110,12 @@ impl Allowance {
         self.commands.semaphore().acquire_owned().await.ok()
     }
 
+    /// Waits until the tenant may propose a replay. The wait comes first, so cancelling gains nothing.
+    pub(crate) async fn pace_replay(&self) {
+        let _turn = self.replays.take().await;
+        sleep(REPLAY_INTERVAL).await;
+    }
+
     fn has_work(&self) -> bool {
         let cpu = [&self.appends, &self.reads, &self.bulk, &self.steps];
         cpu.into_iter().any(Turns::is_in_use) || self.commands.is_in_use()
@@ -112,6 +125,15 @@ impl Allowance {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn replays_of_a_tenant_are_paced() {
+        let allowances = Allowances::new(Threads::Inline, Admission::new(0, Arc::default()));
+        let allowance = allowances.of(&Caller::Local);
+        let start = tokio::time::Instant::now();
+        tokio::join!(allowance.pace_replay(), allowance.pace_replay());
+        assert!(start.elapsed() >= 2 * REPLAY_INTERVAL);
+    }
 
     #[tokio::test]
     async fn allowance_is_shared_and_lasts_as_long_as_its_work() {

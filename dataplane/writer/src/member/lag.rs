@@ -337,7 +337,7 @@ impl<'a> SubscriptionLag<'a> {
             ..unknown
         };
         let fallback = match (
-            stream.and_then(|it| self.last_position(it, shard)),
+            stream.and_then(|it| self.current(it, shard, self.last_position(it, shard))),
             &backlog,
         ) {
             (Some(position), _) => at(position, PositionSource::Remembered),
@@ -351,7 +351,18 @@ impl<'a> SubscriptionLag<'a> {
         let of_pusher = |pusher: &&'a Pusher| {
             let report = pusher.reports.get(&cursor);
             let is_standby = self.is_standby(report);
-            let progress = match stream.and_then(|it| self.reported(pusher, it, &cursor)) {
+            let reported = stream.and_then(|stream| {
+                let position = self.reported(pusher, stream, &cursor)?;
+                // A shard passes the records of other shards without storing its position.
+                let is_valid = backlog
+                    .as_ref()
+                    .is_some_and(|it| it.offset(&position).is_some());
+                if shard != Shard::WHOLE && is_valid && !pusher.is_silent(self.snapshot.now) {
+                    return Some(position);
+                }
+                self.current(stream, shard, Some(position))
+            });
+            let progress = match reported {
                 _ if is_standby => unknown,
                 Some(position) => at(position, PositionSource::Reported),
                 None => fallback,
@@ -487,6 +498,28 @@ impl<'a> SubscriptionLag<'a> {
         )
     }
 
+    /// Returns the `reported` position, unless State has the real one. A report may be from before a
+    /// replay or a recovery.
+    fn current(
+        &self,
+        stream: &Stream,
+        shard: Shard,
+        reported: Option<RememberedPosition>,
+    ) -> Option<RememberedPosition> {
+        if !self.subscription.at_least_once {
+            return reported;
+        }
+        let state = &self.snapshot.state;
+        let stored = state.acknowledged(&self.subscription.name, stream.name.as_str(), shard)?;
+        let stored = RememberedPosition {
+            accepted: Some(pb::Position::from(stored).into()),
+            ..Default::default()
+        };
+        reported
+            .filter(|it| it.accepted == stored.accepted)
+            .or(Some(stored))
+    }
+
     /// In an Exclusive subscription, only the holder of the lease reports on a stream's progress.
     /// While it is paused, the others are those without a position.
     fn is_standby(&self, report: Option<&pb::StreamReport>) -> bool {
@@ -500,6 +533,9 @@ impl<'a> SubscriptionLag<'a> {
     /// Returns whether a new application would start at the first offset. `Latest` means the end of
     /// the stream when a pusher first asks, which the Writer does not know without a report.
     fn starts_at_first(&self, stream: &Stream) -> bool {
+        if self.subscription.at_least_once && stream.has_lost_positions {
+            return false;
+        }
         self.subscription.start_from() != StartFrom::Latest || stream.first == stream.next
     }
 }

@@ -365,6 +365,16 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             "the stream has too many pending erasures; wait until some are complete, and put \
              several keys into one request",
         ),
+        ControlRefusal::WrongPosition => Refusal::new(
+            Reason::WrongCursor,
+            "the position or its stream has changed since it was read; read it again",
+        ),
+        ControlRefusal::PositionsLost => Refusal::new(
+            Reason::CursorsLost,
+            "the stream lost the positions of its subscriptions in a recovery; choose the start with \
+             `pyramid sub replay` and --from-offset or --from-time",
+        ),
+        ControlRefusal::Drained => refusal(AppendRefusal::Drained),
         ControlRefusal::FeatureLevelDowngrade { level } => Refusal::new(
             Reason::Invalid,
             format!("the feature level is already {level} and cannot be lowered"),

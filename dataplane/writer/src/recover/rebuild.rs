@@ -269,6 +269,7 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
         // Chunks do not show which producer wrote them, or with which cursor.
         has_forgotten_producers: true,
         has_lost_cursors: true,
+        has_lost_positions: true,
         id: object.stream_id.get(),
         name: object.name.clone(),
         object: Some(stored::ObjectRef {

@@ -41,6 +41,8 @@ const PUBLIC: &[&str] = &[
 /// The calls that manage nothing. A new RPC must log every call unless it is added here.
 const READ_ONLY: &[&str] = &[
     "Writer/GetStream",
+    "Writer/GetPosition",
+    "Writer/StorePosition",
     "Writer/InitProducer",
     "Writer/ListCursors",
     "Writer/ListErasures",
@@ -158,6 +160,9 @@ async fn every_rpc_logs_its_denial() {
         let name = delimited(1, b"s");
         let (request, end) = match action {
             "Writer/Attach" => (delimited(1, &name), "NOT_FOUND message="),
+            "Writer/GetPosition" | "Writer/StorePosition" | "Writer/Replay" => {
+                ([name, delimited(2, b"s")].concat(), "NOT_FOUND s s")
+            }
             _ if action.starts_with("Admin/") => (name, "DENIED"),
             _ => (name, "NOT_FOUND s"),
         };

@@ -290,6 +290,7 @@ async fn admin_codes(tenant: &Tenant) -> Vec<Code> {
                 .await,
         ),
         code(admin.delete_subscription(unsubscribe).await),
+        code(admin.replay(pb::AdminReplayRequest::default()).await),
         code(admin.list_config(pb::ListConfigRequest::default()).await),
         code(admin.adopt(pb::AdoptRequest::default()).await),
         code(admin.add_learner(pb::AddLearnerRequest::default()).await),
@@ -318,7 +319,7 @@ async fn admin_service_is_restricted_to_the_operator() {
         "spiffe://td/ns/a/operator",
     ] {
         let codes = admin_codes(&tenants.tenant(stranger)).await;
-        assert_eq!(codes, [Code::PermissionDenied; 18], "{stranger}");
+        assert_eq!(codes, [Code::PermissionDenied; 19], "{stranger}");
     }
     let mut a = tenants.tenant(TENANT_A);
     let refused = refusal(a.admin.get_info(pb::GetInfoRequest {}).await.unwrap_err());

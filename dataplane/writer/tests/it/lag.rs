@@ -13,6 +13,7 @@ use tonic::Streaming;
 
 use crate::harness::{Writer, eventually, object_ref, refusal, subscription, wait_until};
 use crate::machine::Machine;
+use crate::positions;
 use crate::replicas::{Cluster, other_replicas};
 
 /// This is long enough for the leader to record a position.
@@ -124,6 +125,75 @@ async fn report_and_leave(writer: &Writer, position: pb::Position) {
     pusher.report(position, 0).await;
     pusher.leave().await;
     wait_until("the detach", async || stats(writer).await.pusher_count == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_reaches_the_pusher_and_overrides_its_report() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[PositionRecorder], &[]).await;
+    positions::subscribe(&mut writer).await;
+    writer.append("a", &["1", "2", "3"]).await;
+    let end = writer.position("a", 3).await;
+    positions::store(&writer.calls, None, end).await.unwrap();
+    assert_eq!(lag(&writer).await, (Some(0), PositionSource::Remembered));
+    let mut pusher = Pusher::attach(&writer).await;
+    pusher.report(end, 0).await;
+    wait_until("the report", async || {
+        lag(&writer).await.1 == PositionSource::Reported
+    })
+    .await;
+    let from = pb::Position { offset: 1, ..end };
+    assert_eq!(positions::replay(&writer.calls, from).await, Ok(1));
+    assert_eq!(lag(&writer).await.0, Some(2));
+    let assignment = loop {
+        let response = pusher.responses.message().await.unwrap().unwrap();
+        if let Some(attach_response::Message::Assignment(assignment)) = response.message {
+            break assignment;
+        }
+    };
+    let index = positions::get(&writer.calls).await.unwrap().replay_index;
+    assert_eq!(
+        (assignment.at_least_once, assignment.replay_index),
+        (true, index)
+    );
+    drop(pusher);
+    sleep(RECORDED_AFTER).await;
+    assert_eq!(lag(&writer).await, (Some(2), PositionSource::Remembered));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_is_ahead_of_its_stored_position_only_while_held() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    let put = pb::PutSubscription {
+        mode: pb::DeliveryMode::Exclusive.into(),
+        at_least_once: true,
+        shards: 2,
+        ..subscription("s", 1, &["a"])
+    };
+    writer.put_subscription(put).await.unwrap();
+    writer.append("a", &["1"]).await;
+    let start = writer.position("a", 0).await;
+    positions::store(&writer.calls, None, start).await.unwrap();
+    let streams = [0, 1].map(|index| pb::StreamReport {
+        stream: "a".into(),
+        shard: Some(pb::Shard { index, count: 2 }),
+        accepted: Some(pb::Position { offset: 1, ..start }),
+        ..Default::default()
+    });
+    let message = Some(attach_request::Message::Report(pb::AttachReport {
+        streams: streams.into(),
+        ..Default::default()
+    }));
+    let pusher = Pusher::attach(&writer).await;
+    pusher
+        .requests
+        .send(pb::AttachRequest { message })
+        .await
+        .unwrap();
+    wait_until("the report", async || lag(&writer).await.0 == Some(0)).await;
+    drop(pusher);
+    wait_until("the detach", async || lag(&writer).await.0 == Some(1)).await;
+    writer.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -30,6 +30,7 @@ mod limits;
 mod machine;
 mod ops;
 mod ownership;
+mod positions;
 mod process;
 mod producers;
 mod read;

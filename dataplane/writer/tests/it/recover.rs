@@ -17,6 +17,7 @@ mod losses;
 mod outcomes;
 mod owners;
 mod planted;
+mod positions;
 mod prefix;
 mod refused;
 mod siblings;

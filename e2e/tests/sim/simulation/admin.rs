@@ -16,8 +16,8 @@ use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{
     AppendRequest, BootstrapRequest, DeliveryMode, DiscardEpochRequest, GetInfoRequest,
     GetInfoResponse, GetStreamRequest, ObjectRef, PutStream, PutStreamResult, PutStreamsRequest,
-    PutSubscription, PutSubscriptionsRequest, ReadRequest, SealRequest, StartFrom, StreamInfo,
-    StreamPermissions, StreamSettings, TransferLeadershipRequest,
+    PutSubscription, PutSubscriptionsRequest, ReadRequest, Record, SealRequest, StartFrom,
+    StreamInfo, StreamPermissions, StreamSettings, TransferLeadershipRequest,
 };
 use pyramid_protocol::{Batch, Records};
 use tokio::time::sleep;
@@ -268,15 +268,23 @@ pub(super) async fn append(
 
 /// Works like [`append`] with this client, which may be connected to a pusher.
 pub(super) async fn append_through(
-    mut client: WriterClient<Channel>,
+    client: WriterClient<Channel>,
     stream: &str,
     numbers: Range<u64>,
     value_bytes: usize,
 ) -> anyhow::Result<u64> {
     let record = |number| numbered_record(number, value_bytes);
-    let records = Records::encode(&numbers.map(record).collect::<Vec<_>>())?
-        .bytes()
-        .clone();
+    let records: Vec<_> = numbers.map(record).collect();
+    append_records(client, stream, &records).await
+}
+
+/// Works like [`append_through`] with these records.
+pub(super) async fn append_records(
+    mut client: WriterClient<Channel>,
+    stream: &str,
+    records: &[Record],
+) -> anyhow::Result<u64> {
+    let records = Records::encode(records)?.bytes().clone();
     let request = AppendRequest {
         stream: stream.to_owned(),
         records,

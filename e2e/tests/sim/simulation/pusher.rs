@@ -36,8 +36,8 @@ pub(super) struct SimPusher {
     pod: usize,
     /// The addresses of the Writer's replicas.
     writers: Vec<String>,
-    /// The subscriptions, each with the pod at whose address its application listens.
-    subscriptions: Vec<(usize, String)>,
+    /// The subscriptions, each with its application.
+    subscriptions: Vec<(Target, String)>,
     network: SimNetwork,
     fetcher: Fetcher,
     pushes_max: usize,
@@ -58,7 +58,7 @@ impl SimPusher {
         Self {
             pod,
             writers,
-            subscriptions: vec![(pod, SUBSCRIPTION.to_owned())],
+            subscriptions: vec![(Target::grpc(address(pod)), SUBSCRIPTION.to_owned())],
             network: network.clone(),
             fetcher: fetcher(store),
             pushes_max: 4,
@@ -86,8 +86,17 @@ impl SimPusher {
 
     /// Delivers these subscriptions instead, each to the application of the pod with its index.
     pub(super) fn with_subscriptions(self, names: impl Iterator<Item = String>) -> Self {
+        let targets = (0..).map(address).map(Target::grpc);
         Self {
-            subscriptions: names.enumerate().collect(),
+            subscriptions: targets.zip(names).collect(),
+            ..self
+        }
+    }
+
+    /// Delivers this subscription instead, to this application.
+    pub(super) fn with_target(self, name: &str, target: Target) -> Self {
+        Self {
+            subscriptions: vec![(target, name.to_owned())],
             ..self
         }
     }
@@ -96,10 +105,13 @@ impl SimPusher {
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         self.kill();
         let host = Host::Pusher(self.pod);
-        let subscriptions = self.subscriptions.iter().map(|(pod, name)| Subscription {
-            name: name.clone(),
-            application: Target::grpc(address(*pod)),
-        });
+        let subscriptions = self
+            .subscriptions
+            .iter()
+            .map(|(target, name)| Subscription {
+                name: name.clone(),
+                application: target.clone(),
+            });
         let config = Config {
             writers: self.writers.clone(),
             subscriptions: subscriptions.collect(),

@@ -5,7 +5,7 @@ use pyramid_crds::Subscription;
 use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
 use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::stream::ANY_ACCOUNT;
-use pyramid_crds::subscription::{DeliveryMode, StartPosition, State};
+use pyramid_crds::subscription::{DeliveryMode, Guarantee, StartPosition, State};
 use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 
@@ -228,6 +228,7 @@ fn put_request(
         paused: is_paused(subscription),
         mode: mode.into(),
         archived_only: spec.delivery.archived_only,
+        at_least_once: spec.delivery.guarantee == Guarantee::AtLeastOnce,
         push_timeout_ms: push_timeout_seconds.saturating_mul(1_000),
         service_accounts,
         skips,
@@ -444,6 +445,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             mode: pb::DeliveryMode::Exclusive.into(),
             push_timeout_ms: 5_000,
             archived_only: true,
+            at_least_once: true,
             shards: 4,
             service_accounts: vec![
                 "spiffe://td/ns/shop/sa/a".into(),
@@ -456,7 +458,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     fn full_subscription() -> Subscription {
         subscription(
         "{streams: [{name: orders}, {name: bills}], startFrom: {position: Latest}, state: Paused,
-          delivery: {mode: Exclusive, shards: 4, pushTimeoutSeconds: 5, archivedOnly: true},
+          delivery: {mode: Exclusive, shards: 4, pushTimeoutSeconds: 5, archivedOnly: true,
+                     guarantee: AtLeastOnce},
+          target: {protocol: HTTP},
           serviceAccounts: [b, a, b]}",
     )
     }

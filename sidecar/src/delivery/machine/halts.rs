@@ -199,6 +199,15 @@ impl Delivery {
         inputs: &Inputs<'_>,
     ) -> Option<Action> {
         let stored = self.stored()?;
+        if self.is_at_least_once()
+            && stored.stream_id == stream.stream_id
+            && stored.epoch != stream.epoch
+        {
+            // The position has gone back with the records.
+            self.forget_position();
+            let error = "the Writer was recovered, querying the position again";
+            return Some(self.back_off(error.to_owned(), inputs));
+        }
         // If the leader has this epoch, the refusal was from a Writer that it has replaced.
         let unknown_epoch = HaltReason::EpochChanged { stored, safe: None };
         let halt = halt.filter(|it| *it != unknown_epoch || stored.epoch != stream.epoch);

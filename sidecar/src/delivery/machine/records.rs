@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pyramid_client::read;
+use pyramid_protocol::limits::UNSTORED_RECORDS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Offset, Position, batch};
 use tokio::time::Instant;
@@ -135,8 +136,13 @@ impl Delivery {
         if offsets_max == 0 {
             return Ok(Selection::WaitForSkip);
         }
-        let records_max = self.size.records_max(first.offset).min(offsets_max);
-        let records_max = records_max.min(inputs.push_records_max);
+        let records_max = if self.is_at_least_once() {
+            // Each record has its own request, so a smaller push would fail in the same way.
+            u64::from(UNSTORED_RECORDS_MAX)
+        } else {
+            self.size.records_max(first.offset)
+        };
+        let records_max = records_max.min(offsets_max).min(inputs.push_records_max);
         let mut content = buffer.next_push(inputs.push_bytes_max, records_max)?;
         // The records of a shard span more offsets than their number.
         let end = Offset::new(first.offset.get().saturating_add(offsets_max));
@@ -215,12 +221,15 @@ impl Delivery {
             omitted: content.omitted,
             ..cursor_request::empty(&self.key, base, content.next)
         };
+        let per_request = if self.is_at_least_once() {
+            1
+        } else {
+            content.records
+        };
         Action::Send {
             request,
             summary,
-            timeout: self
-                .size
-                .timeout(content.records, self.settings.push_timeout),
+            timeout: self.size.timeout(per_request, self.settings.push_timeout),
         }
     }
 

@@ -40,6 +40,9 @@ impl Delivery {
         }
         let step = match result {
             Ok(response) => next_step(pushed, response.result),
+            Err(error) if self.is_at_least_once() => {
+                return self.handle_adapter_error(pushed, &error, push.took, inputs);
+            }
             Err(error) => return Some(self.handle_error(pushed, &error, inputs)),
         };
         self.effects.push(Effect::Responded {
@@ -111,6 +114,11 @@ impl Delivery {
     ) {
         let records = records_before(&pushed.runs, position.offset);
         if records > 0 {
+            // The timeout applies to each request.
+            let requests = u32::try_from(records)
+                .ok()
+                .filter(|_| self.is_at_least_once());
+            let took = took / requests.unwrap_or(1);
             self.size
                 .record_accepted(records, took, self.settings.push_timeout);
             self.omissions.reset();
@@ -167,6 +175,45 @@ impl Delivery {
         self.wait_after_correction(inputs)
     }
 
+    /// Handles a failed push of an at-least-once subscription.
+    fn handle_adapter_error(
+        &mut self,
+        pushed: &PushSummary,
+        error: &application::Error,
+        took: Duration,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        if *error == application::Error::PositionsLost {
+            self.forget_position();
+            self.enter_halt(Halt::reviewed(HaltReason::Shards(
+                ShardFault::PositionsLost,
+            )));
+            return None;
+        }
+        if let application::Error::Writer(message) = error {
+            // Only a new read finds out whether the stream has changed.
+            self.release_buffer();
+            self.progress.push_records = 0;
+            self.record_failure(pushed, RetryCause::Writer, message);
+            let wait = self.failures.delays.after_failure(inputs.entropy);
+            return Some(Action::BackOff(wait));
+        }
+        // The endpoint has received none of the later records.
+        let pushed = &pushed.first_only();
+        self.progress.push_records = pushed.records();
+        let application::Error::NotReady { retry_after, .. } = error else {
+            return Some(self.handle_error(pushed, error, inputs));
+        };
+        self.effects.push(Effect::Responded {
+            outcome: PushOutcome::NotReady,
+            records: pushed.records(),
+            took,
+        });
+        self.record_failure(pushed, RetryCause::NotReady, &error.to_string());
+        let wait = self.failures.delays.after_failure(inputs.entropy);
+        Some(self.retry_after(wait.max(*retry_after), inputs))
+    }
+
     /// Handles a push without a response. If the application has applied it, the next push finds out.
     fn handle_error(
         &mut self,
@@ -219,7 +266,10 @@ impl Delivery {
                 RetryCause::Push(PushFailure::Unreachable) => {
                     self.failures.disconnected_at == [Some(pushed.first()); 2]
                 }
-                RetryCause::NotReady | RetryCause::Invalid | RetryCause::Parking => false,
+                RetryCause::NotReady
+                | RetryCause::Invalid
+                | RetryCause::Parking
+                | RetryCause::Writer => false,
             };
             let moved_from = pushed.base.filter(|_| pushed.is_move);
             self.failures.recovery_pushes = RECOVERY_PUSHES;

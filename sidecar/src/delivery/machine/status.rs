@@ -20,7 +20,7 @@ pub(super) struct Progress {
     pub(super) accepted: Option<Position>,
     pub(super) stream_next: Offset,
     pub(super) unaccepted_time_ms: u64,
-    push_records: u64,
+    pub(super) push_records: u64,
     parked_in_a_row: u32,
     retry_hash: u32,
     parked_records: u64,
@@ -71,16 +71,15 @@ impl Delivery {
     fn state(&self) -> (PushState, String) {
         if self.settings.paused {
             // A pause must not hide a halt.
-            let context = HaltContext::default();
             let halt = self.halt();
-            let message = halt.map(|halt| halt_message(&self.key, &halt.reason, &context));
+            let message = halt.map(|halt| self.explain(&halt.reason, HaltContext::default()));
             return (PushState::Paused, message.unwrap_or_default());
         }
         match &self.phase {
             Phase::Standby => (PushState::Standby, String::new()),
             Phase::Locating | Phase::Delivering { .. } => self.state_of_activity(),
             Phase::Halted { halt, .. } => {
-                let mut message = halt_message(&self.key, &halt.reason, &halt.context);
+                let mut message = self.explain(&halt.reason, halt.context.clone());
                 // A halt matters more than a later error, unless the handler has caused it. That
                 // handler may have been replaced by one that fails in another way.
                 if let (HaltReason::Shards(_), Some(error)) = (&halt.reason, &halt.later_error) {
@@ -89,6 +88,11 @@ impl Delivery {
                 (halt.reason.state(), message)
             }
         }
+    }
+
+    fn explain(&self, reason: &HaltReason, mut context: HaltContext) -> String {
+        context.is_at_least_once = self.is_at_least_once();
+        halt_message(&self.key, reason, &context)
     }
 
     /// The error of a failed push is reported until the application accepts records.
@@ -170,7 +174,11 @@ impl Delivery {
 
     pub(super) fn report_push(&mut self, content: &PushContent) {
         self.progress.activity = Activity::Pushing;
-        self.progress.push_records = content.records;
+        // The Writer moves leases by this count, so a retry keeps the one that the adapter has failed on.
+        let is_retry = self.failures.push.is_some() && content.records > 0;
+        if !(is_retry && self.is_at_least_once()) {
+            self.progress.push_records = content.records;
+        }
     }
 
     /// Reports a position that the application has returned.

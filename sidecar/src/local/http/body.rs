@@ -12,9 +12,10 @@ use pyramid_protocol::{Records, records};
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::cloudevents::{self, EVENT_TYPE_PREFIX, media_type};
+use super::cloudevents;
 use super::problem::Problem;
 use super::{cursor, key};
+use crate::event_attributes::{EVENT_TYPE_PREFIX, media_type};
 
 /// The request headers of W3C Trace Context, which are kept with each record.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];

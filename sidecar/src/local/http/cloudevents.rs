@@ -8,35 +8,21 @@
 //! The decoded `partitionkey` becomes the record's key. It also stays a header, so the event that a
 //! reader rebuilds is the one that was sent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use bytes::Bytes;
-use iri_string::types::{UriReferenceStr, UriStr};
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 use pyramid_protocol::json;
 use pyramid_protocol::key::percent_decode;
-use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::value::RawValue;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
-/// The start of the media types of structured and batch mode.
-pub(super) const EVENT_TYPE_PREFIX: &str = "application/cloudevents";
-
-/// The maximum size of the attributes of an event, as encoded headers.
-const ATTRIBUTES_BYTES_MAX: usize = 32 << 10;
-const ATTRIBUTE_PREFIX: &str = "ce-";
-const REQUIRED_ATTRIBUTES: [&str; 4] = ["specversion", "id", "source", "type"];
-const OPTIONAL_ATTRIBUTES: [&str; 3] = ["subject", "time", "dataschema"];
-/// The attribute of the partitioning extension.
-const KEY_ATTRIBUTE: &str = "partitionkey";
-/// The names that SDKs take for the data, for its type, and for `dataschema` in version 0.3.
-const RESERVED_NAMES: [&str; 3] = ["data", "datacontenttype", "schemaurl"];
-/// The ASCII characters that section 3.1.3.2 of the HTTP binding encodes.
-const ENCODED_CHARACTERS: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
+use crate::event_attributes::{
+    ATTRIBUTE_PREFIX, ATTRIBUTES_BYTES_MAX, ENCODED_CHARACTERS, KEY_ATTRIBUTE, OPTIONAL_ATTRIBUTES,
+    REQUIRED_ATTRIBUTES, check_attribute, check_content_type, media_type,
+};
 
 /// The attributes besides `datacontenttype`, by name, as percent-encoded text.
 type Attributes = BTreeMap<String, String>;
@@ -51,16 +37,6 @@ pub(super) fn is_binary(headers: &HeaderMap) -> bool {
 /// Returns whether a record header of this name is an attribute of an event.
 pub(super) fn is_attribute(name: &str) -> bool {
     name.starts_with(ATTRIBUTE_PREFIX) || name == CONTENT_TYPE.as_str()
-}
-
-/// Returns the type without its parameters, in lower case.
-pub(super) fn media_type(content_type: &[u8]) -> String {
-    let text = String::from_utf8_lossy(content_type);
-    text.split(';')
-        .next()
-        .unwrap_or_default()
-        .trim()
-        .to_ascii_lowercase()
 }
 
 /// Parses an event in binary mode.
@@ -186,47 +162,6 @@ fn into_record(
     })
 }
 
-fn check_attribute(name: &str, text: &str) -> Result<(), String> {
-    if name.is_empty()
-        || !name
-            .bytes()
-            .all(|it| it.is_ascii_lowercase() || it.is_ascii_digit())
-    {
-        return Err(format!(
-            "the attribute name {name:?} must consist of a-z and 0-9"
-        ));
-    }
-    if name == KEY_ATTRIBUTE && text.len() > KEY_BYTES_MAX {
-        return Err(format!(
-            "the attribute `{name}` exceeds {KEY_BYTES_MAX} bytes"
-        ));
-    }
-    if RESERVED_NAMES.contains(&name) {
-        return Err(format!(
-            "`{name}` is a reserved name; it cannot be a ce- header or an extension"
-        ));
-    }
-    let (is_valid, expected) = match name {
-        "specversion" => (text == "1.0", "1.0"),
-        "id" | "type" | "subject" | KEY_ATTRIBUTE => (!text.is_empty(), "text that is not empty"),
-        "source" => (
-            !text.is_empty() && UriReferenceStr::new(text).is_ok(),
-            "a URI, such as /shop",
-        ),
-        "dataschema" => (UriStr::new(text).is_ok(), "an absolute URI"),
-        "time" => (
-            is_timestamp(text),
-            "an RFC 3339 time, such as 2030-01-31T12:00:00Z",
-        ),
-        _ => return Ok(()),
-    };
-    if is_valid {
-        Ok(())
-    } else {
-        Err(format!("the attribute `{name}` must be {expected}"))
-    }
-}
-
 fn not_encoded(name: &str) -> String {
     format!(
         "the header {ATTRIBUTE_PREFIX}{name} is not percent-encoded UTF-8; if your SDK does not \
@@ -234,82 +169,18 @@ fn not_encoded(name: &str) -> String {
     )
 }
 
-fn is_timestamp(text: &str) -> bool {
-    // The parser allows any character between the date and the time.
-    matches!(text.as_bytes().get(10), Some(b'T' | b't'))
-        && OffsetDateTime::parse(text, &Rfc3339).is_ok()
-}
-
 fn is_json_type(content_type: &[u8]) -> bool {
     let media_type = media_type(content_type);
     media_type.ends_with("/json") || media_type.ends_with("+json")
 }
 
-fn check_content_type(content_type: &[u8]) -> Result<(), String> {
-    let expected = if !str::from_utf8(content_type).is_ok_and(is_content_type) {
-        "a media type, such as text/plain; charset=utf-8"
-    } else if media_type(content_type).starts_with(EVENT_TYPE_PREFIX) {
-        "another type than that of an event, or SDKs would return only the inner event"
-    } else {
-        return Ok(());
-    };
-    Err(format!("`datacontenttype` must be {expected}"))
-}
-
-fn is_content_type(text: &str) -> bool {
-    let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&byte);
-    let is_name = |name: &str| !name.is_empty() && name.bytes().all(is_of_name);
-    let (media_type, mut parameters) = text.split_once(';').unwrap_or((text, ""));
-    let mut names = BTreeSet::new();
-    while !parameters.trim().is_empty() {
-        match split_parameter(parameters) {
-            Some((name, rest)) if is_name(name) && names.insert(name.to_ascii_lowercase()) => {
-                parameters = rest;
-            }
-            _ => return false,
-        }
-    }
-    text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
-        && media_type
-            .trim()
-            .split_once('/')
-            .is_some_and(|(main, sub)| is_name(main) && is_name(sub))
-}
-
-/// Returns the name of the first parameter and the text after its `;`, if its value is a token or a
-/// quoted string of RFC 9110.
-fn split_parameter(text: &str) -> Option<(&str, &str)> {
-    let is_of_token = |it: char| it.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(it);
-    let (name, value) = text.trim_start().split_once('=')?;
-    let rest = if let Some(quoted) = value.strip_prefix('"') {
-        let mut is_escaped = false;
-        let is_end = |it: char| {
-            let is_end = it == '"' && !is_escaped;
-            is_escaped = it == '\\' && !is_escaped;
-            is_end
-        };
-        quoted.split_once(is_end)?.1
-    } else {
-        value
-            .strip_prefix(is_of_token)?
-            .trim_start_matches(is_of_token)
-    };
-    let rest = rest.trim_start();
-    Some((
-        name,
-        if rest.is_empty() {
-            rest
-        } else {
-            rest.strip_prefix(';')?
-        },
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderName, HeaderValue};
+    use pyramid_protocol::limits::KEY_BYTES_MAX;
 
     use super::*;
+    use crate::event_attributes::is_content_type;
 
     /// A later field replaces an earlier one of the same name.
     fn structured(fields: &str) -> Result<pb::Record, String> {

@@ -123,7 +123,8 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
         "name": "shop/projector", "state": "HALTED", "paused": false,
         "stream_count": 3, "pusher_count": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
         "parked_records": 0, "parked_time_ms": null, "shard_count": 1,
-        "archived_only": false, "park_to": null, "skips": [], "omitted_stream_count": 2,
+        "archived_only": false, "at_least_once": false, "park_to": null, "skips": [],
+        "omitted_stream_count": 2,
         "streams": [{
             "stream": "shop/orders", "pod": "web-0", "state": "HALTED_REJECTED", "stream_id": id,
             "epoch": epoch, "accepted_offset": 1, "next_offset": 3, "lag_records": 2,

@@ -54,7 +54,7 @@ pub(super) async fn start_offset(
 }
 
 /// Checks that a position is from this history, and does not exceed any safe offset recorded since.
-fn check_epoch(
+pub(in crate::api) fn check_epoch(
     member: &Member,
     stream: &StreamState,
     epoch: u64,
@@ -83,7 +83,7 @@ fn check_epoch(
     }
 }
 
-fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
+pub(in crate::api) fn check_range(stream: &StreamState, offset: Offset) -> Result<(), Refusal> {
     if offset < stream.first {
         return Err(trimmed_refusal(stream, offset));
     }

@@ -99,6 +99,8 @@ pub(crate) fn class_and_level(command: &Command) -> (EntryClass, u32) {
         | Command::ChangeCursors(_)
         | Command::Erase(_)
         | Command::RememberPositions(_)
+        | Command::StorePosition(_)
+        | Command::Replay(_)
         | Command::PutSubscription(_) => (EntryClass::AddsData, 1),
     }
 }

@@ -185,10 +185,13 @@ async fn assert_subscriptions(expected: &Expected, writer: &mut Writer) {
                 )
             })
             .collect();
-        let reported = subscription
-            .positions
-            .iter()
-            .map(|(shard, it)| (*shard, it.message()));
+        let reported = subscription.positions.iter().map(|(shard, it)| {
+            let mut position = it.message();
+            if subscription.at_least_once {
+                position.epoch = expected.epoch;
+            }
+            (*shard, position)
+        });
         assert_eq!(positions, reported.collect::<BTreeMap<_, _>>(), "{name}");
         assert_eq!(stats.parked_records, subscription.parked_records, "{name}");
     }

@@ -89,6 +89,7 @@ pub(super) struct Subscription {
     pub(super) starts_at_latest: bool,
     pub(super) paused: bool,
     pub(super) exclusive: bool,
+    pub(super) at_least_once: bool,
     pub(super) push_timeout_ms: u32,
     pub(super) service_accounts: Vec<String>,
     pub(super) skips: Vec<Skip>,
@@ -247,6 +248,7 @@ impl Subscription {
                 max_in_a_row,
             }),
             shards: self.shards,
+            at_least_once: self.at_least_once,
             ..Default::default()
         }
     }

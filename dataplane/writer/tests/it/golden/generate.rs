@@ -195,6 +195,7 @@ async fn single() -> GoldenWriter {
     Box::pin(drain_and_end_the_window(&mut writer)).await;
     Box::pin(append_in_every_way(&mut expected, &mut writer)).await;
     Box::pin(subscribe(&mut expected, &mut writer, &member)).await;
+    Box::pin(acknowledge(&mut expected, &mut writer)).await;
     Box::pin(remove_records(&mut expected, &mut writer, &member)).await;
     Box::pin(erase_records(&mut expected, &mut writer, &member)).await;
     Box::pin(compact_and_rotate(
@@ -351,6 +352,46 @@ async fn subscribe(expected: &mut Expected, writer: &mut Writer, member: &Member
         state.has_positions("billing")
     })
     .await;
+}
+
+/// Leaves an at-least-once subscription with replayed positions, and unused ones of another stream.
+async fn acknowledge(expected: &mut Expected, writer: &mut Writer) {
+    let from = Position {
+        stream_id: expected.streams["orders"].id,
+        epoch: 0,
+        offset: 2,
+    };
+    let mail = Subscription {
+        streams: vec!["orders".into()],
+        exclusive: true,
+        at_least_once: true,
+        shards: 2,
+        positions: BTreeMap::from([(0, from), (1, from)]),
+        ..Subscription::default()
+    };
+    let mut earlier = mail.declaration("mail");
+    earlier.streams.push("empty".into());
+    writer.put_subscription(earlier).await.unwrap();
+    for (stream, offset) in [("empty", 0), ("orders", 3)] {
+        let start = pb::StorePositionRequest {
+            subscription: "mail".into(),
+            stream: stream.into(),
+            next: Some(writer.position(stream, offset).await),
+            ..Default::default()
+        };
+        writer.calls.store_position(start).await.unwrap();
+    }
+    let request = Some(pb::ReplayRequest {
+        subscription: "mail".into(),
+        stream: "orders".into(),
+        from: Some(from.message()),
+    });
+    let replay = pb::AdminReplayRequest {
+        cluster_id: cluster_id(),
+        request,
+    };
+    writer.admin.replay(replay).await.unwrap();
+    expected.subscribe(writer, "mail", mail).await;
 }
 
 /// Attaches like a pusher, sends one report, and detaches.

@@ -1,0 +1,25 @@
+# rejected by a rule: delivery.guarantee is immutable
+apiVersion: pyramid.dev/v1
+kind: Subscription
+metadata:
+  name: mailer
+spec:
+  streams:
+    - name: orders
+  delivery:
+    mode: Exclusive
+  target:
+    protocol: HTTP
+---
+apiVersion: pyramid.dev/v1
+kind: Subscription
+metadata:
+  name: mailer
+spec:
+  streams:
+    - name: orders
+  delivery:
+    mode: Exclusive
+    guarantee: AtLeastOnce
+  target:
+    protocol: HTTP

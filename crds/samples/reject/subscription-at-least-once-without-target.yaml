@@ -1,0 +1,11 @@
+# rejected by a rule: delivery.guarantee AtLeastOnce needs delivery.mode Exclusive and target.protocol HTTP
+apiVersion: pyramid.dev/v1
+kind: Subscription
+metadata:
+  name: mailer
+spec:
+  streams:
+    - name: orders
+  delivery:
+    mode: Exclusive
+    guarantee: AtLeastOnce

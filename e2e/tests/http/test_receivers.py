@@ -1,0 +1,54 @@
+"""Delivers at least once to the example receivers, which know nothing of Pyramid."""
+
+import sys
+
+from harness import ROOT, TestCase
+
+RECEIVERS = ROOT / "docs/examples/receivers"
+RECORDS = "/streams/orders/records"
+SUBSCRIBE = ["--subscribe", "orders=http://127.0.0.1:8080/orders", "--at-least-once"]
+
+
+class Receivers(TestCase):
+    def append(self, item):
+        """Appends a plain record, and returns the fields that a receiver prints for it."""
+        appended = self.api.post(RECORDS, json={"item": item}, headers={"Pyramid-Key": "ada"}).raise_for_status().json()
+        stream_id, epoch, _ = appended["next"].split(":")
+        return [f"{stream_id}-{epoch}-{appended['first_offset']}", item, "dev.pyramid.record", "/streams/orders", "ada"]
+
+    def check(self, *command, fields=5):
+        output = self.directory / "received"
+
+        def assert_received(events):
+            self.wait_applied("orders")
+            # Flask prints a banner.
+            lines = [line.split() for line in output.read_text().splitlines() if not line.startswith(" * ")]
+            self.assertEqual(lines, [event[:fields] for event in events])
+
+        self.start(*command, stdout=self.enterContext(output.open("w")))
+        dev = self.start_dev(*SUBSCRIBE)
+        events = [self.append("tea"), ["order-7", "cocoa", "shop.order", "/shop", "bo"]]
+        event = {"specversion": "1.0", "id": "order-7", "type": "shop.order", "source": "/shop", "partitionkey": "bo",
+                 "datacontenttype": "application/json", "data": {"item": "cocoa"}}
+        self.api.post(RECORDS, json=event, headers={"Content-Type": "application/cloudevents+json"}).raise_for_status()
+        assert_received(events)
+
+        dev.kill()
+        dev.wait()
+        self.start_dev(*SUBSCRIBE)
+        events.append(self.append("honey"))
+        assert_received(events)
+
+        self.pyramid("sub", "replay", "dev-orders", "--from-offset=1", "--yes")
+        assert_received(events + events[1:] + [self.append("mint")])
+
+    def test_flask_route(self):
+        self.check(sys.executable, RECEIVERS / "webhook.py", fields=2)
+
+    def test_python_sdk(self):
+        self.check(sys.executable, RECEIVERS / "events.py")
+
+    def test_go_sdk(self):
+        self.check(ROOT / ".tools/receiver-go")
+        self.api.post(RECORDS, json={"item": 7}).raise_for_status()
+        self.until("422 halts", lambda: "HALTED_REJECTED" in self.run_command("pyramid", "sub", "status", "--output=json").stdout)

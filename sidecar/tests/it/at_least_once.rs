@@ -1,0 +1,389 @@
+//! Tests the delivery to an endpoint that knows nothing of Pyramid.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures::stream;
+use pyramid_client::fake_network::{ANY_PORT, listen};
+use pyramid_client::fake_writer::{FakeWriter, FakeWriterState, SharedState, refusal};
+use pyramid_protocol::limits::UNSTORED_RECORDS_MAX;
+use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState, Reason};
+use pyramid_pusher::application::Target;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::halts::position;
+use crate::http::{PipeListener, start_pusher};
+use crate::local::local_client;
+use crate::skips::add_skip;
+use crate::{LONG_TIMEOUT, TestPusher, applied, wait_for_report, wait_for_state};
+
+#[derive(Default)]
+struct Endpoint {
+    /// The event id of each request, which is empty if it has none.
+    ids: Vec<String>,
+    /// The delays and the responses for the next requests. Later ones get 204 at once.
+    script: VecDeque<(Duration, Response)>,
+}
+
+struct Fixture {
+    writer: FakeWriter,
+    endpoint: Arc<SharedState<Endpoint>>,
+    target: Target,
+    server: JoinSet<io::Result<()>>,
+}
+
+impl Fixture {
+    /// Creates the stream `a`, whose records all belong to its last shard.
+    async fn new(records: usize, shards: u32) -> Self {
+        let writer = FakeWriter::with_streams(&["a"]).await;
+        writer.append("a", &vec!["x"; records]);
+        writer.assign_shards("s", &["a"], shards);
+        writer.change_assignment("s", |it| it.at_least_once = true);
+        writer.lease("s", &["a", "a#0/2", "a#1/2"], 3_600_000);
+        let endpoint = Arc::<SharedState<Endpoint>>::default();
+        let shared = Arc::clone(&endpoint);
+        let handler = move |headers: HeaderMap, _body: Bytes| {
+            let id = headers.get("ce-id").map_or("", |it| it.to_str().unwrap());
+            let step = shared.change(|it| {
+                it.ids.push(id.to_owned());
+                it.script.pop_front()
+            });
+            async move {
+                let Some((delay, response)) = step else {
+                    return StatusCode::NO_CONTENT.into_response();
+                };
+                sleep(delay).await;
+                response
+            }
+        };
+        let (address, accept) = listen(ANY_PORT);
+        let router = Router::new().fallback(handler);
+        let mut server = JoinSet::new();
+        server.spawn(axum::serve(PipeListener(accept), router).into_future());
+        let target = format!("http://{address}/").parse().unwrap();
+        Self {
+            writer,
+            endpoint,
+            target,
+            server,
+        }
+    }
+
+    async fn start(&self) -> TestPusher {
+        start_pusher(&self.writer, self.target.clone()).await
+    }
+
+    fn respond(&self, delay: Duration, status: u16) {
+        let response = (StatusCode::from_u16(status).unwrap(), "why").into_response();
+        self.endpoint.lock().script.push_back((delay, response));
+    }
+
+    async fn wait_for_requests(&self, count: usize) {
+        self.endpoint
+            .wait_for("the requests", |it| it.ids.len() >= count)
+            .await;
+    }
+
+    async fn wait_for_stored(&self, offset: u64) {
+        self.writer
+            .wait_for("the position", |it| stored(it) == Some(offset))
+            .await;
+    }
+
+    #[track_caller]
+    fn assert_received(&self, offsets: impl IntoIterator<Item = u32>) {
+        let ids: Vec<_> = offsets.into_iter().map(|it| format!("1-1-{it}")).collect();
+        assert_eq!(self.endpoint.lock().ids, ids);
+    }
+
+    fn replay(&self, offset: u64) {
+        self.writer.change(|state| {
+            let assignment = state.assignments.get_mut("s").unwrap();
+            assignment.replay_index += 1;
+            let at = pb::Position {
+                stream_id: 1,
+                epoch: 1,
+                offset,
+            };
+            let all = vec![at; assignment.streams.len()];
+            state.positions.stored.insert(("s".into(), "a".into()), all);
+        });
+    }
+}
+
+/// Returns the lowest stored offset.
+fn stored(state: &FakeWriterState) -> Option<u64> {
+    state
+        .positions
+        .stored
+        .values()
+        .flatten()
+        .map(|at| at.offset)
+        .min()
+}
+
+#[tokio::test(start_paused = true)]
+async fn endpoint_gets_only_records_and_idling_stores_nothing() {
+    for shards in [1, 2] {
+        let test = Fixture::new(40, shards).await;
+        let pusher = test.start().await;
+        test.wait_for_stored(40).await;
+        let stores = test.writer.inspect(|it| it.positions.stores);
+        assert_eq!(applied::wait(&pusher, "", 1000).await.unwrap(), 40);
+        sleep(Duration::from_secs(30)).await;
+        let health = test.writer.inspect(|it| it.application_health);
+        assert_eq!(health, ApplicationHealth::Healthy);
+        pusher.stop().await;
+        assert_eq!(test.writer.inspect(|it| it.positions.stores), stores);
+        test.assert_received(0..40);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_422_rejects_and_only_the_failed_record_is_resent() {
+    let test = Fixture::new(4, 1).await;
+    for status in [200, 500, 400, 404, 413, 307, 429, 202, 422] {
+        test.respond(Duration::ZERO, status);
+    }
+    let _pusher = test.start().await;
+    let message = wait_for_state(&test.writer, "a", PushState::HaltedRejected).await;
+    assert!(message.contains("offset 2: why"), "{message}");
+    sleep(Duration::from_secs(2)).await;
+    test.assert_received([0, 1, 1, 1, 1, 1, 1, 1, 2]);
+    assert_eq!(test.writer.inspect(stored), Some(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn endless_body_acknowledges_and_retry_after_is_honoured() {
+    let test = Fixture::new(2, 1).await;
+    let endless = Body::from_stream(stream::pending::<io::Result<Bytes>>());
+    let busy = (StatusCode::BAD_GATEWAY, [("retry-after", "90")]);
+    let script = [endless.into_response(), busy.into_response()];
+    test.endpoint.lock().script = script.map(|it| (Duration::ZERO, it)).into();
+    let started_at = Instant::now();
+    let _pusher = test.start().await;
+    let message = wait_for_state(&test.writer, "a", PushState::Retrying).await;
+    assert!(message.contains("502 Bad Gateway"), "{message}");
+    test.wait_for_stored(2).await;
+    assert!(started_at.elapsed() >= Duration::from_secs(90));
+    test.assert_received([0, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_stores_stop_delivery_and_blame_no_record() {
+    let test = Fixture::new(UNSTORED_RECORDS_MAX as usize + 1, 1).await;
+    let writer = &test.writer;
+    test.replay(0);
+    writer.change(|it| it.positions.refuse_stores = Some(refusal(Reason::Denied)));
+    let _pusher = test.start().await;
+    let report = wait_for_report(writer, "a", "retries", |it| it.retrying_ms > 5000).await;
+    assert_eq!((report.push_records, report.record_fails), (0, false));
+    test.assert_received(0..UNSTORED_RECORDS_MAX);
+    writer.change(|it| it.positions.refuse_stores = None);
+    test.wait_for_stored(u64::from(UNSTORED_RECORDS_MAX) + 1)
+        .await;
+    test.assert_received(0..=UNSTORED_RECORDS_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_stores_what_was_acknowledged() {
+    for (delay, expected) in [(Duration::from_millis(100), 2), (LONG_TIMEOUT, 1)] {
+        let test = Fixture::new(3, 1).await;
+        test.respond(Duration::ZERO, 200);
+        test.respond(delay, 200);
+        let pusher = test.start().await;
+        test.wait_for_requests(2).await;
+        pusher.stop().await;
+        assert_eq!(test.writer.inspect(stored), Some(expected));
+        test.assert_received(0..2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn push_ends_after_a_second_or_with_its_lease() {
+    let test = Fixture::new(5, 1).await;
+    for delay_ms in [990, 10, 100] {
+        test.respond(Duration::from_millis(delay_ms), 200);
+    }
+    let _pusher = test.start().await;
+    test.wait_for_requests(3).await;
+    assert_eq!(test.writer.inspect(stored), Some(2));
+    test.writer.lease("s", &[], 0);
+    wait_for_state(&test.writer, "a", PushState::Standby).await;
+    assert_eq!(test.writer.inspect(stored), Some(3));
+    test.assert_received(0..3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn position_is_stored_after_a_bounded_number_of_records() {
+    let max = UNSTORED_RECORDS_MAX;
+    for (records, push_records_max, stores) in [
+        (max, None, 1_u32),
+        (max + 1, Some(max + 1), 2),
+        (5, Some(1), 5),
+    ] {
+        let mut test = Fixture::new(records as usize, 1).await;
+        test.target.limits.push_records_max = push_records_max;
+        test.replay(0);
+        let started_at = Instant::now();
+        let _pusher = test.start().await;
+        test.wait_for_stored(records.into()).await;
+        assert_eq!(
+            test.writer.inspect(|it| it.positions.stores),
+            stores as usize
+        );
+        assert!(started_at.elapsed() >= Duration::from_millis(20) * (stores - 1));
+        test.assert_received(0..records);
+    }
+}
+
+/// The Writer would let the leases of a Pod that is down expire during the request.
+#[tokio::test(start_paused = true)]
+async fn endpoint_that_stops_listening_in_a_deploy_is_not_down() {
+    let mut test = Fixture::new(2, 1).await;
+    test.respond(Duration::from_secs(40), 200);
+    let pusher = test.start().await;
+    test.wait_for_requests(1).await;
+    test.server.shutdown().await;
+    let health = async {
+        sleep(Duration::from_secs(35)).await;
+        test.writer.inspect(|it| it.application_health)
+    };
+    let mut local = local_client(&pusher);
+    let (stopped, health) = tokio::join!(local.stop_pushes(pb::StopPushesRequest {}), health);
+    stopped.unwrap();
+    assert_eq!(health, ApplicationHealth::Unspecified);
+    assert_eq!(test.writer.inspect(stored), Some(1));
+    test.assert_received([0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_applies_to_each_request() {
+    let test = Fixture::new(4, 1).await;
+    let writer = &test.writer;
+    writer.change_assignment("s", |it| it.push_timeout_ms = 1000);
+    let slow = Duration::from_millis(900);
+    for delay in [slow, slow, Duration::ZERO, LONG_TIMEOUT, LONG_TIMEOUT] {
+        test.respond(delay, 200);
+    }
+    let _pusher = test.start().await;
+    let report = wait_for_report(writer, "a", "a timeout", |it| it.record_fails).await;
+    assert!(report.message.contains("--offset 3 "), "{report:?}");
+    assert_eq!(writer.inspect(stored), Some(3));
+    test.wait_for_stored(4).await;
+    test.assert_received([0, 1, 2, 3, 3, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn skip_passes_a_rejected_or_hanging_record_without_a_repeat() {
+    for delay in [Duration::ZERO, LONG_TIMEOUT] {
+        let test = Fixture::new(3, 1).await;
+        test.respond(Duration::ZERO, 200);
+        test.respond(delay, 422);
+        let _pusher = test.start().await;
+        test.wait_for_requests(2).await;
+        sleep(Duration::from_secs(1)).await;
+        test.assert_received(0..2);
+        add_skip(&test.writer, position(&test.writer, 1, 1), None);
+        test.wait_for_stored(3).await;
+        test.assert_received(0..3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_records_are_parked_up_to_the_limit() {
+    let test = Fixture::new(1, 1).await;
+    let writer = &test.writer;
+    writer.append("a", &["1", "2", "3", "4"]);
+    writer.create("p");
+    let parking = pb::Parking {
+        stream: "p".to_owned(),
+        max_in_a_row: 1,
+    };
+    writer.change_assignment("s", |it| it.parking = Some(parking));
+    for status in [200, 422, 200, 422, 422] {
+        test.respond(Duration::ZERO, status);
+    }
+    let _pusher = test.start().await;
+    wait_for_state(writer, "a", PushState::HaltedRejected).await;
+    assert_eq!(writer.values("p"), ["1", "3"]);
+    assert_eq!(writer.inspect(stored), Some(4));
+    test.assert_received(0..5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn trim_and_recreation_halt_until_a_move() {
+    let test = Fixture::new(2, 1).await;
+    let writer = &test.writer;
+    let at = |offset| position(writer, 1, offset);
+    writer.append("a", &["kept"]);
+    test.replay(0);
+    writer.trim("a", 2);
+    let _pusher = test.start().await;
+    wait_for_state(writer, "a", PushState::HaltedTrimmed).await;
+    test.assert_received([]);
+    add_skip(writer, at(0), Some(at(2)));
+    test.wait_for_stored(3).await;
+
+    let end = at(3);
+    writer.create("a");
+    writer.append("a", &["new"]);
+    wait_for_state(writer, "a", PushState::HaltedStreamRecreated).await;
+    test.assert_received([2]);
+    add_skip(writer, end, Some(at(0)));
+    test.wait_for_stored(1).await;
+    assert_eq!(test.endpoint.lock().ids, ["1-1-2", "2-1-0"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_positions_halt_until_a_replay() {
+    for (shards, cursor) in [(1, "a"), (2, "a#1/2")] {
+        let test = Fixture::new(3, shards).await;
+        test.writer.change(|it| it.positions.are_lost = true);
+        let _pusher = test.start().await;
+        let message = wait_for_state(&test.writer, cursor, PushState::HaltedEpochChanged).await;
+        assert!(message.contains("pyramid sub replay s"), "{message}");
+        for offset in [2, 1] {
+            test.replay(offset);
+            test.wait_for_stored(3).await;
+        }
+        test.assert_received([2, 1, 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_halts_nothing_and_keeps_surviving_ids() {
+    for shards in [1, 2] {
+        let test = Fixture::new(1, shards).await;
+        test.writer.append("a", &["lost"]);
+        let _pusher = test.start().await;
+        test.wait_for_stored(2).await;
+        test.writer.simulate_data_loss("a", 1);
+        test.writer.append("a", &["new", "new"]);
+        test.wait_for_stored(3).await;
+        test.replay(0);
+        test.wait_for_stored(3).await;
+        let ids = test.endpoint.lock().ids.join(" ");
+        assert_eq!(ids, "1-1-0 1-1-1 1-2-1 1-2-2 1-1-0 1-2-1 1-2-2");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn grpc_target_gets_nothing_and_counts_as_down() {
+    let mut test = Fixture::new(1, 1).await;
+    test.target.http_path = None;
+    let _pusher = test.start().await;
+    let message = wait_for_state(&test.writer, "a", PushState::Retrying).await;
+    assert!(message.contains("needs an HTTP target"), "{message}");
+    let is_down = |it: &FakeWriterState| it.application_health == ApplicationHealth::Down;
+    test.writer.wait_for("the health", is_down).await;
+    test.assert_received([]);
+}
