@@ -27,7 +27,7 @@ include e2e/tools/release/release.mk
 	examples examples-all generate test test-sim test-smoke test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
-	bench bench-publish bench-failover bench-handover bench-history bench-soak bench-operator
+	bench bench-publish bench-kafka-port bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -238,9 +238,15 @@ clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE)
 		CLOUDEVENTS_CONFORMANCE=$(CLOUDEVENTS_CONFORMANCE) \
 		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON_CLIENTS)/bin/python -B -m unittest $(TESTS)'
 
-kafka-test: build $(PYTHON) $(KAFKA) ## test the import from Kafka against a real broker
-	cd e2e/tests/http && PATH="$(abspath $(TARGET))/debug:$$PATH" NO_PROXY='*' no_proxy='*' KAFKA=$(KAFKA) \
-		unshare --map-root-user --net sh -c 'ip link set lo up && $(PYTHON)/bin/python -B -m unittest test_kafka'
+# BIN=DIRECTORY tests the programs in that directory, and builds none.
+kafka-test: $(if $(BIN),,build) $(PYTHON) $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM) $(KAFKAJS) ## test Kafka's clients, Debezium and the import; TESTS=Kills and CLIENTS="java kcat" select some
+	$(require_go)
+	$(call require,kcat,on Debian: apt-get install kcat)
+	CGO_ENABLED=0 go build -C e2e/tests/kafka/drivers -buildvcs=false $(GO_FLAGS) -o $(abspath $(TARGET))/franz-go-driver .
+	cd e2e/tests/kafka && PATH="$(abspath $(or $(BIN),$(TARGET)/debug)):$$PATH" PYTHONPATH=../http NO_PROXY='*' no_proxy='*' \
+		KAFKA=$(KAFKA) KAFKA_TOOLS=$(KAFKA_TOOLS) DEBEZIUM=$(DEBEZIUM) NODE_PATH=$(KAFKAJS)/node_modules \
+		FRANZ_GO=$(abspath $(TARGET))/franz-go-driver CLIENTS="$(CLIENTS)" unshare --map-root-user --net sh -c \
+		'ip link set lo up && $(PYTHON)/bin/python -B -m unittest -v $(TESTS:%=-k %) test_producers test_debezium test_kafka'
 
 # MYSQL=DIRECTORY uses the installation of MySQL in that directory instead of MariaDB.
 databases-test: build examples-all ## test the samples and recipes on real databases, under faults; TESTS="java outbox" selects tests
@@ -298,6 +304,13 @@ bench: programs $(PYTHON) $(if $(PEERS),$(KAFKA) $(NATS_SERVER)) ## compare with
 
 bench-publish: bench ## run `make bench`, and write the results into the documentation
 	e2e/bench/table.py $(TARGET)/performance.json
+
+bench-kafka-port: PROGRAMS := pyramid pyramid-writer pyramid-pusher
+bench-kafka-port: $(if $(BIN),,programs) $(KAFKA) $(KAFKA_TOOLS) ## run kafka-producer-perf-test against the port for Kafka producers, and against synced Kafka
+	mkdir -p $(BENCH)
+	$(CC) -O2 -Wall -o $(BENCH)/slow-sync e2e/bench/slow_sync.c
+	e2e/bench/kafka_port.py --programs $(or $(BIN),$(DIST)) --slow-sync $(BENCH)/slow-sync \
+		--kafka $(KAFKA) --kafka-tools $(KAFKA_TOOLS) $(BENCH_FLAGS)
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/bench/failover.py --programs $(DIST)

@@ -21,9 +21,11 @@ paths:
     parameters: [{$ref: "#/components/parameters/Stream"}, {$ref: "#/components/parameters/Version"}]
     post:
       operationId: append
-      summary: Append records, all or none.
+      summary: Append records, all or none unless `split` is set.
       description: The headers `Pyramid-Header-NAME` and `ce-NAME` are stored with the records too.
       parameters:
+        - {name: split, in: query, schema: {type: boolean}, description: "Lets a body of lines have any size, and become several appends. It excludes conditions, cursors and producers."}
+        - {name: Content-Encoding, in: header, schema: {type: string}, description: With `gzip` the body is compressed. The limits apply after decompression.}
         - {name: If-Match, in: header, schema: {type: string}, description: Append only if the stream ends at this position.}
         - {name: Pyramid-Unchanged-Since, in: header, schema: {type: string}, description: Append only if no record with one of the keys lies at or after this position.}
         - {name: Pyramid-Cursor, in: header, schema: {type: string}, description: "The percent-encoded name of a cursor to compare and move. With it, an empty body without a key or record headers has no records."}
@@ -36,7 +38,7 @@ paths:
         - {name: tracestate, in: header, schema: {type: string}, description: Stored with each record.}
       requestBody:
         description: >-
-          At most 4 MiB, for at most 4,096 records of 1 MiB each and 2 MiB in total. It must arrive within 30 s,
+          Without `split`, at most 4 MiB, for at most 4,096 records of 1 MiB each and 2 MiB in total. It must arrive within 30 s,
           and at 256 KiB/s while other appends wait for memory; otherwise the status is 408.
         content:
           application/octet-stream: {schema: {type: string, format: binary, description: The value of one record. So is a body of any type that is not listed.}}
@@ -209,7 +211,7 @@ components:
         closed: {type: boolean, description: Whether the stream is closed for appends.}
     Appended:
       type: object
-      description: The offsets and `next` are null for an empty batch of CloudEvents without a cursor, and for a duplicate that is older than the producer's last 16 appends.
+      description: The offsets and `next` are null for an empty batch of CloudEvents without a cursor, for a split body without records, and for a duplicate that is older than the producer's last 16 appends.
       required: [first_offset, next_offset, next, duplicate]
       properties:
         first_offset: {type: [integer, "null"], format: int64, description: The offset of the first appended record.}
@@ -217,6 +219,7 @@ components:
         next: {$ref: "#/components/schemas/OptionalPosition"}
         duplicate: {type: boolean, description: Whether the producer had already written these records.}
         cursor_value: {type: [string, "null"], description: "Only with a cursor: its value, or null if it does not exist."}
+        record_count: {type: integer, format: int64, description: Only with `split`. The number of appended records. Those of other requests may lie between them.}
     Producer:
       type: object
       required: [producer, next_sequence, existed]
@@ -274,5 +277,6 @@ components:
         next_offset: {type: integer, format: int64, description: For AHEAD_OF_STREAM and WRONG_OFFSET it is the end of the stream. After lost records it is the offset at which a read can continue.}
         safe_offset: {type: integer, format: int64, description: For EPOCH_CHANGED. The highest offset at which an older position is still valid.}
         expected_sequence: {type: integer, format: int64, description: For OUT_OF_ORDER. The sequence number to continue with.}
+        record_count: {type: integer, format: int64, description: Only with `split`. The number of records at the start of the body that were acknowledged before the failure.}
         wait_for: {$ref: "#/components/schemas/Position"}
         cursor_value: {type: [string, "null"], description: "Only for WRONG_CURSOR: the stored value, or null if there is none."}

@@ -85,6 +85,9 @@ jobs:
       - name: Install PostgreSQL
         if: matrix.id == 'test' || matrix.id == 'torture' || matrix.id == 'cluster'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
+      - name: Install kcat and PostgreSQL
+        if: matrix.id == 'kafka'
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends kcat postgresql
       - name: Install the databases
         if: matrix.id == 'databases'
         run: >-

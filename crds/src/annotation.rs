@@ -6,6 +6,10 @@ pub const SUBSCRIPTIONS: &str = "pyramid.dev/subscriptions";
 /// Pod annotation that injects a pusher for appending. The value is `*` or a comma-separated list
 /// of Streams (`name` or `namespace/name`).
 pub const APPEND: &str = "pyramid.dev/append";
+/// Pod annotation that injects a pusher with a port for Kafka producers. The value is [`TRUE`].
+pub const KAFKA: &str = "pyramid.dev/kafka";
+/// The Pod annotations of which each requests a pusher. The chart's match conditions repeat them.
+pub const PUSHER_REQUESTS: [&str; 3] = [SUBSCRIPTIONS, APPEND, KAFKA];
 /// Pod annotation that disables injection if it is [`FALSE`].
 pub const INJECT: &str = "pyramid.dev/inject";
 /// Pod annotation that selects when the pusher is ready: `Local`, `Connected` or `CaughtUp`.

@@ -8,7 +8,7 @@ dir=$(cd "$2" && pwd)
 cd "$(dirname "$0")/../.."
 
 # Each seed corpus is a directory named after its target, in the crate of its decoder.
-for corpus in dataplane/*/tests/corpus/* {sidecar,operator}/tests/corpus/*; do
+for corpus in dataplane/*/tests/corpus/* {sidecar,sidecar/kafka,operator}/tests/corpus/*; do
     target=${corpus##*/}
     [[ $# -eq 3 || " ${*:4} " == *" $target "* ]] || continue
     mkdir -p "$dir/$target"

@@ -7,7 +7,7 @@
 #   kube-router                a Go module, which conda-forge lacks
 #   NATS, ts-proto             a Go module and an npm package, which conda-forge lacks
 #   fake-gcs-server, Azurite   a Go module and an npm package, which conda-forge lacks
-#   Kafka                      Maven artifacts, which only `make bench` and `make kafka-test` need
+#   Kafka, Debezium, kafkajs   Maven artifacts and an npm package, for benchmarks and `make kafka-test`
 #   cargo-zigbuild, Zig        PyPI packages, which only cross builds need
 #
 # Each directory is named after its versions, so a new version is installed beside the old one.
@@ -20,8 +20,10 @@ AZURITE_VERSION := 3.35.0
 # A commit of the branch format-tests, which has the cases for JSON.
 CLOUDEVENTS_CONFORMANCE_COMMIT := c5bcce28fa078aeef41e5b1998a7c01270d62d35
 CLOUDEVENTS_CONFORMANCE_URL := https://github.com/cloudevents/conformance
+DEBEZIUM_VERSION := 3.7.1.Final
 FAKE_GCS_VERSION := 1.56.1
 KAFKA_VERSION := 4.4.0
+KAFKAJS_VERSION := 2.2.4
 NATS_VERSION := 2.15.1
 PROMETHEUS_MODULE_VERSION := 0.316.0
 TS_PROTO_VERSION := 2.23.11
@@ -45,6 +47,9 @@ PYTHON_CLIENTS := $(PYRAMID_TOOLS)/python-clients-$(call checksum,e2e/tests/clie
 NODE_CLIENTS := $(PYRAMID_TOOLS)/node-clients-$(call checksum,e2e/tests/clients/package.json)
 CLOUDEVENTS_CONFORMANCE := $(PYRAMID_TOOLS)/cloudevents-conformance-$(CLOUDEVENTS_CONFORMANCE_COMMIT)
 KAFKA := $(PYRAMID_TOOLS)/kafka-$(KAFKA_VERSION)
+KAFKA_TOOLS := $(PYRAMID_TOOLS)/kafka-tools-$(KAFKA_VERSION)
+DEBEZIUM := $(PYRAMID_TOOLS)/debezium-$(DEBEZIUM_VERSION)
+KAFKAJS := $(PYRAMID_TOOLS)/kafkajs-$(KAFKAJS_VERSION)
 NATS_SERVER := $(PYRAMID_TOOLS)/nats-$(NATS_VERSION)/nats-server
 PROMETHEUS := $(PYRAMID_TOOLS)/prometheus-$(PROMETHEUS_MODULE_VERSION)
 TS_PROTO := $(PYRAMID_TOOLS)/ts-proto-$(TS_PROTO_VERSION)
@@ -127,10 +132,13 @@ $(NATS_SERVER):
 	CGO_ENABLED=0 GOBIN=$(@D).part go install $(GO_FLAGS) github.com/nats-io/nats-server/v2@v$(NATS_VERSION)
 	mv $(@D).part $(@D)
 
-$(KAFKA):
+$(KAFKA): POM := pom.xml
+$(KAFKA_TOOLS): POM := tools.xml
+$(DEBEZIUM): POM := debezium.xml
+$(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM):
 	$(require_maven)
 	rm -rf $@.part
-	mvn --batch-mode --quiet --file e2e/tools/kafka/pom.xml -Dkafka.version=$(KAFKA_VERSION) \
+	mvn --batch-mode --quiet --file e2e/tools/kafka/$(POM) -Dkafka.version=$(KAFKA_VERSION) -Ddebezium.version=$(DEBEZIUM_VERSION) \
 		org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=$@.part
 	mv $@.part $@
 
@@ -140,10 +148,12 @@ $(FAKE_GCS):
 	CGO_ENABLED=0 GOBIN=$(@D).part go install $(GO_FLAGS) github.com/fsouza/fake-gcs-server@v$(FAKE_GCS_VERSION)
 	mv $(@D).part $(@D)
 
-$(AZURITE):
+$(AZURITE): PACKAGE := azurite@$(AZURITE_VERSION)
+$(KAFKAJS): PACKAGE := kafkajs@$(KAFKAJS_VERSION)
+$(AZURITE) $(KAFKAJS):
 	$(call require,npm,install Node.js from https://nodejs.org)
 	rm -rf $@.part
-	npm install --silent --no-audit --no-fund --ignore-scripts --prefix $@.part azurite@$(AZURITE_VERSION)
+	npm install --silent --no-audit --no-fund --ignore-scripts --prefix $@.part $(PACKAGE)
 	mv $@.part $@
 
 # The tests need neither the web UI nor service discovery.

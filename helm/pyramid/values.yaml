@@ -155,7 +155,7 @@ defaultWriter:
   # replicas defaults to 3, and allowedStreams to {from: All}.
   spec: {}
 
-# Pusher injection for Pods annotated with pyramid.dev/subscriptions or pyramid.dev/append.
+# Pusher injection for Pods annotated with pyramid.dev/subscriptions, pyramid.dev/append or pyramid.dev/kafka.
 injector:
   # Install the webhook that injects pushers.
   enabled: true

@@ -27,7 +27,7 @@ pub type FuzzTarget = fn(&[u8]);
 pub const TARGETS: [(&str, FuzzTarget); 2] = [("review", review), ("annotations", annotations)];
 
 /// The injection annotations, in the order of the input lines.
-const ANNOTATIONS: [&str; 8] = [
+const ANNOTATIONS: [&str; 9] = [
     annotation::SUBSCRIPTIONS,
     annotation::APPEND,
     annotation::INJECT,
@@ -36,6 +36,7 @@ const ANNOTATIONS: [&str; 8] = [
     annotation::PUSHER_CPU_LIMIT,
     annotation::PUSHER_MEMORY_REQUEST,
     annotation::PUSHER_MEMORY_LIMIT,
+    annotation::KAFKA,
 ];
 
 /// A cache that contains only the Subscription `orders`.

@@ -27,6 +27,8 @@ pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
 const APP_PORT: u16 = 50051;
 /// The default address of the `Local` service.
 pub(crate) const LOCAL_LISTEN: &str = "127.0.0.1:7410";
+/// The address for Kafka producers if `--kafka` has no value.
+pub const KAFKA_LISTEN: &str = "127.0.0.1:9092";
 
 // The headings in `--help`.
 const NETWORK_HEADING: &str = "Network options";
@@ -89,6 +91,11 @@ pub struct Args {
     #[arg(long, env = "PYRAMID_LOCAL_LISTEN", default_value = LOCAL_LISTEN, value_name = "ADDRESS",
         help_heading = NETWORK_HEADING)]
     local_listen: SocketAddr,
+
+    /// Serve Kafka producers on 127.0.0.1:9092, or on this loopback address.
+    #[arg(long, env = "PYRAMID_KAFKA", num_args = 0..=1, default_missing_value = KAFKA_LISTEN,
+        value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
+    kafka: Option<SocketAddr>,
 
     /// Address for health checks and metrics, over plain HTTP without authentication. Port 0
     /// selects a free port.
@@ -158,6 +165,8 @@ pub struct Config {
     pub pod: String,
     /// The address of the `Local` service, or `None` to disable it.
     pub local: Option<SocketAddr>,
+    /// The address for Kafka producers, or `None` to disable it.
+    pub kafka: Option<SocketAddr>,
     /// The address for health checks and metrics, or `None` to disable them.
     pub ops: Option<SocketAddr>,
     /// The condition under which the pod reports ready.
@@ -273,6 +282,7 @@ impl TryFrom<Args> for Config {
             subscriptions,
             pod: args.pod_name.unwrap_or_else(random_pod_name),
             local: Some(args.local_listen),
+            kafka: args.kafka,
             ops: Some(args.ops_listen),
             readiness: args.readiness,
             store_dir: args.store_dir,
@@ -350,6 +360,7 @@ mod tests {
             ],
             pod: "pusher".to_owned(),
             local: Some("127.0.0.1:7410".parse().unwrap()),
+            kafka: None,
             ops: Some("127.0.0.1:7411".parse().unwrap()),
             readiness: Readiness::Local,
             store_dir: None,
@@ -361,6 +372,21 @@ mod tests {
             timing: Timing::DEFAULT,
         };
         assert_eq!(config("x,y=z=7"), Ok(expected));
+    }
+
+    #[test]
+    fn kafka_flag_takes_an_optional_address() {
+        for (flag, expected) in [
+            ("--kafka", "127.0.0.1:9092"),
+            ("--kafka=[::1]:7", "[::1]:7"),
+        ] {
+            let flags = ["pusher", flag, "--writer=a:1", "--subscriptions=x"];
+            let args = Command::try_parse_from(flags).unwrap().args;
+            assert_eq!(
+                Config::try_from(args).unwrap().kafka,
+                Some(expected.parse().unwrap())
+            );
+        }
     }
 
     #[test]

@@ -28,9 +28,12 @@ pub enum Error {
     /// An application's address is invalid.
     #[error("invalid application address {address:?}")]
     Application { address: String },
-    /// The `Local` service has no authentication, so it must not be reachable from other hosts.
-    #[error("the local service must listen on a loopback address, not on {address}")]
+    /// The application's ports have no authentication, so other hosts must not reach them.
+    #[error("--local-listen and --kafka need a loopback address, not {address}")]
     NotLoopback { address: SocketAddr },
+    /// The port for Kafka producers was requested from a build that lacks it.
+    #[error("this build does not support --kafka; build it with the Cargo feature `kafka`")]
+    NoKafka,
     /// A port could not be bound.
     #[error("listen on {address}")]
     Listen {

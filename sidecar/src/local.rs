@@ -7,7 +7,10 @@ mod append_call;
 pub(crate) mod applied;
 mod connection;
 mod grpc_read;
+mod gzip;
 pub(crate) mod http;
+#[cfg(feature = "kafka")]
+pub(crate) mod kafka;
 pub(crate) mod limits;
 mod read;
 mod session_pool;

@@ -109,7 +109,7 @@ async fn run_until_signal(
     let mut terminate = signal(SignalKind::terminate()).context("install the SIGTERM handler")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("install the SIGINT handler")?;
     let signals = async {
-        if let Ok(ListenAddresses { local, ops }) = ready.await {
+        if let Ok(ListenAddresses { local, kafka, ops }) = ready.await {
             let named = |name, address: Option<SocketAddr>| {
                 address
                     .map(|address| format!(" {name}={address}"))
@@ -117,8 +117,9 @@ async fn run_until_signal(
             };
             let local = named("local", local);
             let ops = named("ops", ops);
+            let kafka = named("kafka", kafka);
             // With port 0, this line is the only way for the parent process to learn the ports.
-            drop(writeln!(std::io::stdout(), "ready{local}{ops}"));
+            drop(writeln!(std::io::stdout(), "ready{local}{ops}{kafka}"));
         }
         tokio::select! {
             _ = terminate.recv() => {}

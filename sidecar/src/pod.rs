@@ -34,7 +34,9 @@ pub use self::config::{Config, Timing};
 use self::identity::CertificateManager;
 use crate::application::Target;
 use crate::error::Error;
-use crate::pusher::{ListenAddresses, Ports, PusherParts, certificate_metrics, listen, serve};
+use crate::pusher::{
+    ListenAddresses, Ports, PusherParts, certificate_metrics, listen, listen_on_loopback, serve,
+};
 use crate::routes::{DeliveryRoute, Routes, Upstream};
 
 /// The dependencies of a pusher in a pod, which tests can replace.
@@ -68,18 +70,20 @@ impl Default for Environment {
 ///
 /// # Errors
 ///
-/// Returns [`Error::Listen`] or [`Error::Task`]. An unavailable dependency is retried and is not an
-/// error.
+/// Fails if a port cannot be opened, or a task panics. An unavailable dependency is retried and is
+/// not an error.
 pub async fn run(
     config: Config,
     environment: Environment,
     ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let local = listen(Some(config.local), TcpAccept::with_small_buffers).await?;
+    let local = listen_on_loopback(Some(config.local)).await?;
+    let kafka = listen_on_loopback(config.kafka).await?;
     let ops = listen(Some(config.ops), TcpAccept::for_probes).await?;
     let ports = Ports {
         local,
+        kafka,
         ops,
         local_hosts: Vec::new(),
     };

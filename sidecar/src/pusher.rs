@@ -52,6 +52,8 @@ pub struct Environment {
 pub struct Ports {
     /// The listener for the `Local` service, or `None` to disable it.
     pub local: Option<BoundListener>,
+    /// The listener for Kafka producers, or `None` to disable it.
+    pub kafka: Option<BoundListener>,
     /// The listener for health checks and metrics, or `None` to disable them.
     pub ops: Option<BoundListener>,
     /// The host names, in lower case, that HTTP requests to `local` may use besides loopback.
@@ -72,6 +74,8 @@ impl fmt::Debug for Environment {
 pub struct ListenAddresses {
     /// The address of the `Local` service, or `None` if it is disabled.
     pub local: Option<SocketAddr>,
+    /// The address for Kafka producers, or `None` if it is disabled.
+    pub kafka: Option<SocketAddr>,
     /// The address for health checks and metrics, or `None` if they are disabled.
     pub ops: Option<SocketAddr>,
 }
@@ -143,17 +147,26 @@ impl Ports {
     ///
     /// Returns [`Error::NotLoopback`] or [`Error::Listen`].
     pub async fn open(config: &Config) -> Result<Self, Error> {
-        if let Some(address) = config.local.filter(|address| !address.ip().is_loopback()) {
-            return Err(Error::NotLoopback { address });
-        }
-        let local = listen(config.local, TcpAccept::with_small_buffers).await?;
+        let local = listen_on_loopback(config.local).await?;
+        let kafka = listen_on_loopback(config.kafka).await?;
         let ops = listen(config.ops, TcpAccept::for_probes).await?;
         Ok(Self {
             local,
+            kafka,
             ops,
             local_hosts: Vec::new(),
         })
     }
+}
+
+/// Binds a port for the application, if `address` is set.
+pub(crate) async fn listen_on_loopback(
+    address: Option<SocketAddr>,
+) -> Result<Option<BoundListener>, Error> {
+    if let Some(address) = address.filter(|address| !address.ip().is_loopback()) {
+        return Err(Error::NotLoopback { address });
+    }
+    listen(address, TcpAccept::with_small_buffers).await
 }
 
 /// Binds `address`, if set, and configures the listener with `clients`.
@@ -291,9 +304,13 @@ pub(crate) async fn serve(
     } = parts;
     let Ports {
         local,
+        kafka,
         ops,
         local_hosts,
     } = ports;
+    if kafka.is_some() && !cfg!(feature = "kafka") {
+        return Err(Error::NoKafka);
+    }
     let metrics = Metrics::default();
     let board = StatusBoard::new(subscriptions.iter().cloned());
     let graceful_stop = GracefulStop::new(&stop, subscriptions.len(), timing.graceful_stop);
@@ -334,21 +351,30 @@ pub(crate) async fn serve(
             Ok(())
         });
     }
+    let limits = Arc::new(Limits::new(shares));
+    let queries = PositionQueries::new(parts.connect_application);
+    let service = local::LocalService {
+        routes,
+        limits,
+        board,
+        queries,
+        graceful_stop,
+    };
+    let kafka_address = kafka.as_ref().map(|(address, _)| *address);
+    #[cfg(feature = "kafka")]
+    if let Some((address, accept)) = kafka {
+        tasks.spawn(local::kafka::serve(service.clone(), accept, address, stop.clone()).map(Ok));
+    }
     let local = local.map(|(address, accept)| {
-        let limits = Arc::new(Limits::new(shares));
-        let queries = PositionQueries::new(parts.connect_application);
-        let service = local::LocalService {
-            routes,
-            limits,
-            board,
-            queries,
-            graceful_stop,
-        };
         tasks.spawn(local::serve(service, accept, local_hosts, stop.clone()).map(Ok));
         address
     });
     // The caller may have dropped the receiver.
-    drop(ready.send(ListenAddresses { local, ops }));
+    drop(ready.send(ListenAddresses {
+        local,
+        kafka: kafka_address,
+        ops,
+    }));
     vitals.set_serving();
     let mut outcome = Ok(());
     if tasks.is_empty() {

@@ -137,6 +137,26 @@ impl Routes {
         }
     }
 
+    fn ensure_resolved(&self) -> Result<(), Refusal> {
+        if let Some(waiting_for) = &self.waiting_for {
+            let message = format!("this pod has no Writer yet: {waiting_for}; retry later");
+            return Err(Refusal::new(Reason::Unavailable, message));
+        }
+        Ok(())
+    }
+
+    /// Returns one client for each Writer that a stream is routed to.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn stream_writers(&self) -> Result<Vec<Client>, Refusal> {
+        let upstreams = match &self.streams {
+            StreamRoutes::Single(upstream) => return Ok(vec![upstream.client.clone()]),
+            StreamRoutes::Namespace { upstreams, .. } => upstreams.values(),
+        };
+        self.ensure_resolved()?;
+        let clients: BTreeMap<_, _> = upstreams.map(|it| (&it.writer, &it.client)).collect();
+        Ok(clients.into_values().cloned().collect())
+    }
+
     /// Returns the Writer of a stream by its qualified name, or a refusal if it is not known (yet).
     pub(crate) fn upstream(&self, qualified_name: &str) -> Result<&Arc<Upstream>, Refusal> {
         let (namespace, upstreams) = match &self.streams {
@@ -146,10 +166,7 @@ impl Routes {
                 upstreams,
             } => (namespace, upstreams),
         };
-        if let Some(waiting_for) = &self.waiting_for {
-            let message = format!("this pod has no Writer yet: {waiting_for}; retry later");
-            return Err(Refusal::new(Reason::Unavailable, message));
-        }
+        self.ensure_resolved()?;
         find_stream(upstreams, qualified_name).ok_or_else(|| {
             let message = format!(
                 "stream {qualified_name} is not known in namespace {namespace} yet; check \

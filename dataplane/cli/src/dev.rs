@@ -153,6 +153,11 @@ pub(crate) struct Args {
         value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     local_listen: SocketAddr,
 
+    /// Serve Kafka producers on 127.0.0.1:9092, or on this address. Port 0 picks a free port.
+    #[arg(long, env = "PYRAMID_KAFKA", num_args = 0..=1, value_name = "ADDRESS",
+        default_missing_value = pyramid_pusher::config::KAFKA_LISTEN, help_heading = NETWORK_HEADING)]
+    kafka: Option<SocketAddr>,
+
     /// HTTP listen address for the Writer's health checks and metrics. Port 0 picks a free port.
     #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "127.0.0.1:0", value_name = "ADDRESS",
         help_heading = NETWORK_HEADING)]
@@ -375,6 +380,10 @@ fn check_exposure(args: &Args) -> anyhow::Result<()> {
     } = args;
     if !args.plan.expose {
         ensure!(
+            args.kafka.is_none_or(|it| it.ip().is_loopback()),
+            "--kafka is not a loopback address; pass --expose to allow it"
+        );
+        ensure!(
             local_listen.ip().is_loopback(),
             "--local-listen {local_listen} is not a loopback address; pass --expose to allow it"
         );
@@ -552,6 +561,10 @@ impl StartupContext<'_> {
             .await
             .map_err(hint_port_in_use)?;
         let local = connectable_address(pusher.local.address);
+        let kafka = pusher
+            .kafka
+            .as_ref()
+            .map(|it| connectable_address(it.address));
         let pusher_ops = Some(pusher.ops.address);
         let reloader = Reloader {
             initial_plan: plan.clone(),
@@ -569,6 +582,7 @@ impl StartupContext<'_> {
             admin,
             replicas: replicas.clone(),
             local,
+            kafka,
             ops: addresses.ops,
             pusher_ops,
             tls: certificates::tls(&dir.path),
@@ -609,6 +623,7 @@ impl StartupContext<'_> {
             subscriptions: Vec::new(),
             pod: "dev".to_owned(),
             local: None,
+            kafka: None,
             ops: None,
             readiness: Readiness::Local,
             store_dir: store.directory.clone(),
@@ -625,6 +640,7 @@ impl StartupContext<'_> {
             environment: pyramid_pusher::Environment::open(&config)?,
             config,
             local: local.await.context("--local-listen")?,
+            kafka: SharedListener::for_kafka(args.kafka).await?,
             ops: ops.await.context("--pusher-ops-listen")?,
         })
     }
@@ -639,6 +655,7 @@ struct StartupInfo<'a> {
     admin: SocketAddr,
     replicas: &'a [ReplicaInfo],
     local: SocketAddr,
+    kafka: Option<SocketAddr>,
     ops: Option<SocketAddr>,
     pusher_ops: Option<SocketAddr>,
     tls: &'a Path,
@@ -657,6 +674,7 @@ impl<'a> StartupInfo<'a> {
             admin: running.admin,
             replicas: &running.replicas,
             local: running.local,
+            kafka: running.kafka,
             ops: running.ops,
             pusher_ops: running.pusher_ops,
             tls: &running.tls,
@@ -905,6 +923,9 @@ fn banner(
         "Local",
         &format!("{}  (for applications, with gRPC or HTTP)", running.local),
     );
+    if let Some(address) = running.kafka {
+        row("Kafka", &format!("{address}  (for producers only)"));
+    }
     let writer = if running.replicas.is_empty() {
         "Writer"
     } else {

@@ -312,6 +312,8 @@ pub(crate) struct DevInfo {
     pub(crate) replicas: Vec<ReplicaInfo>,
     /// The address of the pusher's `Local` service.
     pub(crate) local: SocketAddr,
+    /// The address for Kafka producers, with `--kafka`.
+    pub(crate) kafka: Option<SocketAddr>,
     /// The address of the Writer's health checks and metrics.
     pub(crate) ops: Option<SocketAddr>,
     /// The address of the pusher's health checks and metrics.

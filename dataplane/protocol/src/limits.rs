@@ -100,7 +100,7 @@ pub const LOCATIONS_PER_READ_MAX: usize = 16;
 /// The maximum number of chunk versions that one `Read` names, counting duplicates.
 pub const CHUNK_VERSIONS_MAX: usize = 16;
 
-/// The maximum number of producers per stream.
+/// The maximum number of producers per stream. It may have as many temporary ones in addition.
 pub const PRODUCERS_PER_STREAM_MAX: usize = 1024;
 
 /// The number of appends remembered per producer, which also limits its unacknowledged appends.
@@ -112,6 +112,14 @@ pub const PRODUCER_TOMBSTONES_MAX: usize = PRODUCERS_PER_STREAM_MAX;
 
 /// The running time after which an idle producer may be evicted.
 pub const PRODUCER_IDLE_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// A producer whose name has this prefix is temporary: its name is used by one process only, so it
+/// is evicted sooner than the others and leaves no tombstone.
+pub const TEMPORARY_PRODUCER_PREFIX: &str = "pyramid.temporary/";
+
+/// The running time after which an idle temporary producer may be evicted. By default, Kafka's Java
+/// client resends a batch for two minutes, and librdkafka for five.
+pub const TEMPORARY_PRODUCER_IDLE_MS: u64 = 15 * 60 * 1000;
 
 /// The maximum number of different keys in an append with `unchanged_since`.
 pub const CONDITION_KEYS_MAX: usize = 16;

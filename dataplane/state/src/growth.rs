@@ -4,7 +4,6 @@
 //! replicas may have different memory limits. The leader compares it with its own limit before it
 //! proposes an entry.
 
-use pyramid_protocol::limits::PRODUCERS_PER_STREAM_MAX;
 use pyramid_protocol::pb::stored::v1::change_cursors::Change;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ChangeCursors, InitProducer, PutCursor, PutStream};
@@ -170,7 +169,7 @@ fn adds_producer(stream: &Stream, init: &InitProducer) -> bool {
     let mut producers = stream.producers.iter();
     init.resume_id.is_none()
         && (init.allow_restart || !stream.producers.was_removed(&init.identity, &init.name))
-        && stream.producers.len() < PRODUCERS_PER_STREAM_MAX
+        && !stream.producers.is_pool_full(&init.name)
         && !producers.any(|(_, known)| known.identity == init.identity && known.name == init.name)
 }
 

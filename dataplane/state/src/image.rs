@@ -29,7 +29,7 @@ use super::extents::{Extents, contiguous_offsets};
 use super::fields::{field, field_header, read_field, split_field};
 use super::id_ranges::IdRanges;
 use super::losses::are_ordered;
-use super::producers::{Producer, Producers};
+use super::producers::{Producer, Producers, is_temporary};
 use super::stream::{DIGEST_LEN, DeletingStream, Stream, StreamShards};
 use super::subscriptions::Subscriptions;
 use crate::entry::{FEATURE_LEVEL_MAX, is_known_feature_level};
@@ -663,7 +663,9 @@ fn producers(
     tombstones: Vec<u64>,
     has_forgotten: bool,
 ) -> Result<Producers> {
-    check(images.len() <= PRODUCERS_PER_STREAM_MAX, || {
+    let temporary_count = images.iter().filter(|it| is_temporary(&it.name)).count();
+    let larger_pool_len = temporary_count.max(images.len() - temporary_count);
+    check(larger_pool_len <= PRODUCERS_PER_STREAM_MAX, || {
         "too many producers".into()
     })?;
     check(images.is_sorted_by(|a, b| a.id < b.id), || {

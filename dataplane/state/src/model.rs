@@ -109,6 +109,17 @@ pub(super) struct ModelProducer {
     pub(super) used_ms: u64,
 }
 
+impl ModelProducer {
+    fn is_idle(&self, running_ms: u64) -> bool {
+        let idle_ms = running_ms - self.used_ms;
+        idle_ms >= DAY_MS || (is_temporary(&self.owner.1) && idle_ms >= 15 * 60_000)
+    }
+}
+
+fn is_temporary(name: &str) -> bool {
+    name.starts_with("pyramid.temporary/")
+}
+
 /// The model's result for one entry.
 #[derive(Debug, PartialEq)]
 pub(super) enum EntryResult {
@@ -364,7 +375,10 @@ impl ModelStream {
     }
 
     fn remove_producer(&mut self, place: usize) {
-        self.removed.push(self.producers.remove(place).owner);
+        let owner = self.producers.remove(place).owner;
+        if !is_temporary(&owner.1) {
+            self.removed.push(owner);
+        }
         if self.removed.len() > 1024 {
             self.removed.remove(0);
         }
@@ -883,11 +897,12 @@ impl StateModel {
         {
             return Err(ControlRefusal::IdUsed);
         }
-        if stream.producers.len() == 1024 {
+        let in_pool = |it: &ModelProducer| is_temporary(&it.owner.1) == is_temporary(&init.name);
+        if stream.producers.iter().filter(|it| in_pool(it)).count() == 1024 {
             stream
                 .producers
-                .sort_by_key(|producer| (producer.used_ms, producer.id));
-            if running_ms - stream.producers[0].used_ms < DAY_MS {
+                .sort_by_key(|it| (!in_pool(it), it.used_ms, it.id));
+            if !stream.producers[0].is_idle(running_ms) {
                 return Err(ControlRefusal::TooManyProducers);
             }
             stream.remove_producer(0);
@@ -921,8 +936,7 @@ impl StateModel {
                 continue;
             };
             let place = stream.producers.iter().position(|producer| {
-                producer.id == wanted.id
-                    && (!remove.only_idle || running_ms - producer.used_ms >= DAY_MS)
+                producer.id == wanted.id && (!remove.only_idle || producer.is_idle(running_ms))
             });
             if let Some(place) = place {
                 stream.remove_producer(place);
@@ -932,22 +946,19 @@ impl StateModel {
         ControlOutcome::ProducersRemoved { count }
     }
 
-    /// Returns all producers that have been idle for a day, the longest idle first.
+    /// Returns the idle temporary producers, or else the other idle ones, the longest idle first.
     pub(super) fn idle_producers(&self) -> Vec<stored::ProducerRef> {
         let running_ms = self.running_ms();
         let mut all = Vec::new();
         for stream in self.streams.iter().filter(|stream| stream.is_alive) {
-            all.extend(
-                stream
-                    .producers
-                    .iter()
-                    .map(|it| (it.used_ms, stream.id, it.id)),
-            );
+            let idle = stream.producers.iter().filter(|it| it.is_idle(running_ms));
+            all.extend(idle.map(|it| (is_temporary(&it.owner.1), it.used_ms, stream.id, it.id)));
         }
-        all.retain(|(used_ms, ..)| running_ms - used_ms >= DAY_MS);
+        let has_temporary = all.iter().any(|it| it.0);
+        all.retain(|it| it.0 == has_temporary);
         all.sort_unstable();
         all.into_iter()
-            .map(|(_, stream_id, id)| stored::ProducerRef { stream_id, id })
+            .map(|(.., stream_id, id)| stored::ProducerRef { stream_id, id })
             .collect()
     }
 

@@ -7,6 +7,9 @@
 //!
 //! A removed producer leaves a tombstone, so that a client that has kept only the name does not
 //! start again at sequence 0 and write everything twice.
+//!
+//! Temporary producers get a new name with each process. They have a pool of their own and leave no
+//! tombstone, so they displace neither the other producers nor their tombstones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use pyramid_protocol::checksum;
 use pyramid_protocol::epoch::{EPOCHS_PER_NUMBER, number};
 use pyramid_protocol::limits::{
     PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX, PRODUCERS_PER_STREAM_MAX,
+    TEMPORARY_PRODUCER_IDLE_MS, TEMPORARY_PRODUCER_PREFIX,
 };
 use pyramid_protocol::pb::stored::v1::ProducerBatch;
 use sha2::{Digest, Sha256};
@@ -51,6 +55,11 @@ fn is_same_producer(id: u64, other_id: u64, lineage: &[u64]) -> bool {
     id == other_id || serial(id, lineage).is_some_and(|it| Some(it) == serial(other_id, lineage))
 }
 
+/// Returns whether a producer with this name is temporary.
+pub(super) fn is_temporary(name: &str) -> bool {
+    name.starts_with(TEMPORARY_PRODUCER_PREFIX)
+}
+
 /// The producers of one stream, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
@@ -84,7 +93,12 @@ pub struct Producer {
 impl Producer {
     /// Returns the running time from which the producer may be evicted, unless it is used again.
     pub(super) fn idle_from_ms(&self) -> u64 {
-        self.last_used_ms.saturating_add(PRODUCER_IDLE_MS)
+        let idle_ms = if is_temporary(&self.name) {
+            TEMPORARY_PRODUCER_IDLE_MS
+        } else {
+            PRODUCER_IDLE_MS
+        };
+        self.last_used_ms.saturating_add(idle_ms)
     }
 }
 
@@ -277,9 +291,9 @@ impl Producers {
         {
             return Err(ControlRefusal::IdUsed);
         }
-        if self.by_id.len() >= PRODUCERS_PER_STREAM_MAX {
+        if self.is_pool_full(request.name) {
             let idlest = self
-                .longest_idle(running_ms)
+                .longest_idle(request.name, running_ms)
                 .ok_or(ControlRefusal::TooManyProducers)?;
             self.remove(idlest);
         }
@@ -304,20 +318,36 @@ impl Producers {
         })
     }
 
-    /// Returns the longest idle producer if it may be evicted. Ties go to the smaller id.
-    fn longest_idle(&self, running_ms: u64) -> Option<u64> {
-        let (id, producer) = self
-            .by_id
-            .iter()
-            .min_by_key(|(id, producer)| (producer.last_used_ms, **id))?;
-        (producer.idle_from_ms() <= running_ms).then_some(*id)
+    /// Returns the producers that share a limit with the producer `name`.
+    fn pool(&self, name: &str) -> impl Iterator<Item = (u64, &Producer)> {
+        let temporary = is_temporary(name);
+        self.iter()
+            .filter(move |(_, it)| is_temporary(&it.name) == temporary)
     }
 
-    /// Replaces a producer with a tombstone.
+    /// Returns whether a new producer with this name would have to replace another.
+    pub(super) fn is_pool_full(&self, name: &str) -> bool {
+        self.len() >= PRODUCERS_PER_STREAM_MAX
+            && self.pool(name).count() >= PRODUCERS_PER_STREAM_MAX
+    }
+
+    /// Returns the longest idle producer in the pool of `name`, if it may be evicted. Ties go to the
+    /// smaller id.
+    fn longest_idle(&self, name: &str, running_ms: u64) -> Option<u64> {
+        let (id, producer) = self
+            .pool(name)
+            .min_by_key(|(id, producer)| (producer.last_used_ms, *id))?;
+        (producer.idle_from_ms() <= running_ms).then_some(id)
+    }
+
+    /// Replaces a producer with a tombstone, or with nothing if it is temporary.
     pub(super) fn remove(&mut self, id: u64) {
         let Some(producer) = self.by_id.remove(&id) else {
             return;
         };
+        if is_temporary(&producer.name) {
+            return;
+        }
         if self.tombstones.len() == PRODUCER_TOMBSTONES_MAX {
             self.tombstones.pop_front();
             self.has_forgotten = true;

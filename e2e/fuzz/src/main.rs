@@ -33,6 +33,7 @@ fn all_targets() -> impl Iterator<Item = (&'static str, FuzzTarget)> {
         .chain(pyramid_wal::fuzz::TARGETS)
         .chain(pyramid_writer::fuzz::TARGETS)
         .chain(pyramid_pusher::fuzz::TARGETS)
+        .chain(pyramid_kafka::fuzz::TARGETS)
         .chain(pyramid_operator::fuzz::TARGETS)
 }
 

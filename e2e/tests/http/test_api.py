@@ -1,6 +1,7 @@
 """Holds the pusher's HTTP API to docs/openapi.yaml, and checks CloudEvents with the official SDK."""
 
 import base64
+import gzip
 import json
 import queue
 import re
@@ -101,6 +102,7 @@ class Api(TestCase):
         self.check_conditions()
         self.check_cursors()
         self.check_relay()
+        self.check_split()
         declared = {(operation["operationId"], parameter["name"].lower())
                     for _, _, operation in OPERATIONS for parameter in [{"name": ""}, *operation.get("parameters", [])]}
         self.assertEqual(declared - self.used, set())
@@ -117,6 +119,17 @@ class Api(TestCase):
         record = lines(self.api.get(RECORDS))[0]
         self.assertEqual((record["key"], record["value_base64"], record["next"]), ("Zü+ ", "AP8=", first["next"]))
         self.assertEqual({it["name"]: it["value"] for it in record["headers"]}, {"source": "shop", **trace})
+
+    def check_split(self):
+        def post(body):  # An iterator is sent in chunks, without a length.
+            return self.api.post("/streams/bulk/records", params={"split": True}, content=iter([gzip.compress(body)]),
+                                 headers={"Content-Type": "application/x-ndjson", "Content-Encoding": "gzip"})
+
+        self.pyramid("stream", "create", "bulk")
+        body = b"".join(b"%d\n" % number for number in range(4097))
+        self.assertEqual(post(body).json()["record_count"], 4097)
+        self.assert_problem(post(body + b"tea"), 400, "INVALID", effect="UNKNOWN", record_count=4096)
+        self.assertEqual([int(it["value"]) for it in self.records("bulk")], [*range(4097), *range(4096)])
 
     def check_producers(self):
         init = "/streams/orders/producers/shop"

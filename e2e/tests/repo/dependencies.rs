@@ -15,7 +15,10 @@ const E2E_CRATE: &str = "pyramid-e2e";
 const FUZZ_FEATURE: &str = "fuzz";
 
 /// Packages that the CLI needs only with its default features.
-const OPTIONAL_IN_CLI: [&str; 6] = [
+const OPTIONAL_IN_CLI: [&str; 9] = [
+    "pyramid-kafka",
+    "lz4_flex",
+    "snap",
     "aws-sdk-s3",
     "aws-config",
     "object_store",

@@ -108,7 +108,8 @@ The match conditions for Pods that request a pusher, shared by the webhook and t
   expression: >-
     has(object.metadata.annotations) &&
     ('pyramid.dev/subscriptions' in object.metadata.annotations ||
-    'pyramid.dev/append' in object.metadata.annotations)
+    'pyramid.dev/append' in object.metadata.annotations ||
+    'pyramid.dev/kafka' in object.metadata.annotations)
 - name: not-opted-out
   expression: >-
     !has(object.metadata.annotations) ||

@@ -23,14 +23,15 @@ spec:
       expression: >-
         has(object.metadata.annotations) &&
         !('pyramid.dev/subscriptions' in object.metadata.annotations) &&
-        !('pyramid.dev/append' in object.metadata.annotations)
+        !('pyramid.dev/append' in object.metadata.annotations) &&
+        !('pyramid.dev/kafka' in object.metadata.annotations)
   validations:
     - expression: >-
         !object.metadata.annotations.exists(name,
         name.startsWith('pyramid.dev/') && name != 'pyramid.dev/inject')
       message: >-
-        the pod has pyramid.dev annotations but gets no pusher: only pyramid.dev/subscriptions and
-        pyramid.dev/append request one
+        the pod has pyramid.dev annotations but gets no pusher: only pyramid.dev/subscriptions,
+        pyramid.dev/append and pyramid.dev/kafka request one
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -122,7 +122,7 @@ pub(crate) fn inject(
         };
         return Ok(InjectionResult { outcome, warnings });
     }
-    check_compatible(&pod)?;
+    check_compatible(&pod, &requested)?;
     let patch = patch(&pod, &requested, template)?;
     Ok(InjectionResult {
         outcome: InjectionOutcome::Injected(patch),
@@ -154,22 +154,24 @@ fn add_subscription_warnings(
 }
 
 /// Refuses a Pod whose spec is incompatible with the pusher.
-fn check_compatible(pod: &PodView<'_>) -> Result<(), InjectionRefusal> {
+fn check_compatible(
+    pod: &PodView<'_>,
+    requested: &InjectionRequest,
+) -> Result<(), InjectionRefusal> {
     if pod.host_network {
         return Err(InjectionRefusal::HostNetwork);
     }
     if pod.windows {
         return Err(InjectionRefusal::Windows);
     }
+    let is_reserved = |port: u64| {
+        refusal::RESERVED_PORTS.contains(&port) || (requested.kafka && port == refusal::KAFKA_PORT)
+    };
     for container in pod.all_containers() {
         if container.name == Some(PUSHER_CONTAINER) {
             return Err(InjectionRefusal::ContainerName);
         }
-        if let Some(port) = container
-            .ports
-            .iter()
-            .find(|port| refusal::RESERVED_PORTS.contains(*port))
-        {
+        if let Some(port) = container.ports.iter().find(|port| is_reserved(**port)) {
             let container = container.name.unwrap_or_default().to_owned();
             return Err(InjectionRefusal::Port {
                 container,

@@ -11,6 +11,7 @@ mod key;
 mod problem;
 pub(crate) mod push;
 mod read;
+mod split;
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use axum::body::{Body, HttpBody as _};
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
 use axum::http::header::{CONNECTION, HOST, IF_MATCH};
+use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, Version};
 use axum::response::{IntoResponse as _, Response};
@@ -26,6 +28,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use pyramid_client::append::AppendResult;
 use pyramid_protocol::json::{VERSION, VERSION_HEADER};
 use pyramid_protocol::pb::v1::local_server::Local;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -60,6 +63,23 @@ impl HttpApi {
         self.service
             .route(stream)
             .inspect_err(|it| self.service.record_refusal(stream, it))
+    }
+
+    /// Sends an append whose memory is `reservation`, and waits for its result.
+    async fn send(
+        &self,
+        upstream: Arc<Upstream>,
+        mut request: pb::AppendRequest,
+        reservation: &Arc<Reservation>,
+    ) -> AppendResult {
+        request.records = Bytes::from_owner(ReservedRecords {
+            bytes: request.records,
+            _reservation: Arc::clone(reservation),
+        });
+        self.sessions
+            .append(upstream, request)
+            .await
+            .map_err(strip_redirect)
     }
 }
 
@@ -228,10 +248,13 @@ async fn get_stream(
     })))
 }
 
-/// An append has no parameters. One that is ignored could be a condition that the caller relies on.
+/// An unknown parameter is refused, because it could be a condition that the caller relies on.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AppendQuery {
+    /// Whether the body may become several appends.
+    #[serde(default)]
+    split: bool,
     /// Reads have this parameter, so its refusal names the header.
     key: Option<IgnoredAny>,
 }
@@ -316,10 +339,25 @@ pub(crate) fn append_options(headers: &HeaderMap) -> Result<pb::AppendRequest, P
     })
 }
 
+/// Applies `Content-Encoding` to a body. One that is refused is discarded.
+async fn apply_encoding(upload: &mut Upload, headers: &HeaderMap) -> Result<(), Problem> {
+    let applied = match body::is_gzip(headers) {
+        Ok(true) => upload.decompress().await.map_err(Problem::from),
+        other => other.map(drop),
+    };
+    if applied.is_err() {
+        upload.discard().await;
+    }
+    applied
+}
+
 /// Receives a body. One that is refused is discarded, so that the client reads the response.
 async fn receive_body(upload: &mut Upload) -> Result<(Bytes, Reservation), upload::Error> {
     let received = upload.receive_body().await;
-    if matches!(received, Err(upload::Error::Busy | upload::Error::TooLarge)) {
+    if matches!(
+        received,
+        Err(upload::Error::Busy | upload::Error::TooLarge | upload::Error::InvalidGzip)
+    ) {
         upload.discard().await;
     }
     received
@@ -351,6 +389,26 @@ struct AppendResponse {
     duplicate: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     cursor_value: Option<Value>,
+    /// Only a split body has it, because other records can lie between its offsets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    record_count: Option<u64>,
+}
+
+/// Returns the [options](append_options) of an append, or `None` if its body is to be split.
+fn parse_head(head: &Parts) -> Result<Option<pb::AppendRequest>, Problem> {
+    let AppendQuery { split, key } = parse_query(&head.uri)?;
+    if key.is_some() {
+        return Err(Problem::invalid(
+            "an append has no parameter key; use the header Pyramid-Key",
+        ));
+    }
+    let options = append_options(&head.headers)?;
+    if split && options != pb::AppendRequest::default() {
+        return Err(Problem::invalid(
+            "split=true excludes conditions, cursors and producers; split the records yourself",
+        ));
+    }
+    Ok((!split).then_some(options))
 }
 
 async fn append(
@@ -361,16 +419,20 @@ async fn append(
     let stream = stream?.0;
     let (head, body) = request.into_parts();
     let mut upload = Upload::http(body, head.version, Arc::clone(&api.service.limits));
-    let options = parse_query(&head.uri).and_then(|AppendQuery { key }| match key {
-        Some(_) => Err(Problem::invalid(
-            "an append has no parameter key; use the header Pyramid-Key",
-        )),
-        None => append_options(&head.headers),
-    });
+    let options = parse_head(&head);
     if options.is_err() {
         upload.discard().await;
     }
     let options = options?;
+    apply_encoding(&mut upload, &head.headers)
+        .await
+        .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
+    let Some(options) = options else {
+        // The box keeps the future of every other append small.
+        return Box::pin(split::append(&api, &stream, upload, &head.headers))
+            .await
+            .map(Json);
+    };
     let (records, reservation) = receive(upload, &head.headers)
         .await
         .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
@@ -389,17 +451,9 @@ async fn append(
         .cursor
         .as_ref()
         .map(|update| cursor_json(&update.next));
-    let mut request = with_records(pb::AppendRequest { stream, ..options }, records);
+    let request = with_records(pb::AppendRequest { stream, ..options }, records);
     let reservation = Arc::new(reservation);
-    request.records = Bytes::from_owner(ReservedRecords {
-        bytes: request.records,
-        _reservation: Arc::clone(&reservation),
-    });
-    let appended = api
-        .sessions
-        .append(upstream, request)
-        .await
-        .map_err(strip_redirect)?;
+    let appended = api.send(upstream, request, &reservation).await?;
     Ok(Json(AppendResponse {
         first_offset: appended.first_offset,
         next_offset: appended.next_offset,
@@ -408,6 +462,7 @@ async fn append(
             .and_then(|it| token(appended.stream_id, appended.epoch, it)),
         duplicate: appended.duplicate,
         cursor_value,
+        record_count: None,
     }))
 }
 

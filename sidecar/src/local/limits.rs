@@ -8,6 +8,7 @@ use pyramid_runtime::net::LOCAL_STREAM_WINDOW_BYTES;
 use pyramid_runtime::{Budget, Reservation};
 use tokio::time::timeout;
 
+use super::gzip::DECODER_BYTES;
 use crate::memory::{MemoryShares, RequestShare};
 
 /// The buffers and the task of a connection, and for HTTP/1.1 also its request.
@@ -105,6 +106,12 @@ impl Limits {
     pub(super) async fn admit_append_call(&self) -> Result<Reservation, Refusal> {
         let admitted = self.admit(&self.clients, APPEND_CALL_BYTES, WINDOW_BYTES);
         admitted.await.ok_or_else(too_many_calls)
+    }
+
+    /// Admits the decoder of a compressed body, which runs before the size of its append is known.
+    pub(super) async fn admit_decoder(&self, waiting_bytes: usize) -> Option<Reservation> {
+        self.admit(&self.clients, DECODER_BYTES, waiting_bytes)
+            .await
     }
 
     /// Admits an append of `len` bytes, which needs `overhead_bytes` besides their copies.

@@ -20,6 +20,7 @@ use pyramid_runtime::net::LOCAL_SOCKET_BUFFER_BYTES;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
+use super::gzip::GzipDecoder;
 use super::limits::{APPEND_COPIES, Limits, STALL_TIMEOUT};
 
 /// The time that a request may take to arrive if no other client waits.
@@ -38,6 +39,9 @@ const NEXT_READ_TIMEOUT: Duration = Duration::from_millis(10);
 const UNRESERVED_BYTES_MAX: usize = 4 << 10;
 /// The factor by which the reservation grows for a body of unknown size.
 const GROWTH_FACTOR: usize = 4;
+/// A piece of a body of lines ends with the line that exceeds this size. With short lines, the
+/// reservation then grows only to 256 KiB.
+const PIECE_BYTES_MIN: usize = 192 << 10;
 /// The session of an HTTP append.
 const SESSION_BYTES: usize = 32 << 10;
 /// The state of one append in the session of an `Append` call.
@@ -54,6 +58,8 @@ pub(super) enum Error {
     TooLarge,
     #[error("the request is not a complete, uncompressed gRPC message")]
     Malformed,
+    #[error("the body is not complete and valid gzip; check Content-Encoding")]
+    InvalidGzip,
     #[error("too many appends are in flight in the pusher; retry")]
     Busy,
     #[error("the request did not arrive in time; retry")]
@@ -63,16 +69,28 @@ pub(super) enum Error {
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let reason = match error {
-            Error::TooLarge | Error::Malformed => Reason::Invalid,
+            Error::TooLarge | Error::Malformed | Error::InvalidGzip => Reason::Invalid,
             Error::Busy | Error::Stalled => Reason::ResourceExhausted,
         };
         Self::new(reason, error.to_string())
     }
 }
 
+/// How much of a body to receive.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    Bytes(usize),
+    /// Whole lines, up to the one that exceeds [`PIECE_BYTES_MIN`].
+    Lines,
+    Rest,
+}
+
 /// The body of a request that is being received.
 pub(super) struct Upload {
     body: Body,
+    has_ended: bool,
+    /// The decoder of a compressed body, and its memory. All limits apply to its output.
+    gzip: Option<(GzipDecoder, Reservation)>,
     /// Whether only the `END_STREAM` flag of HTTP/2 shows that the body is complete. hyper also ends
     /// a body without an error if the client resets the stream with `NO_ERROR`.
     needs_end_stream: bool,
@@ -105,6 +123,8 @@ impl Upload {
         let now = Instant::now();
         Self {
             body,
+            has_ended: false,
+            gzip: None,
             needs_end_stream: false,
             limits,
             overhead_bytes: PIPELINED_APPEND_BYTES,
@@ -132,11 +152,36 @@ impl Upload {
         }))
     }
 
+    /// Waits for the memory of a decoder, and then treats the body as gzip.
+    pub(super) async fn decompress(&mut self) -> Result<(), Error> {
+        let reservation = self.limits.admit_decoder(self.unread_bytes_max).await;
+        let reservation = reservation.ok_or(Error::Busy)?;
+        self.gzip = Some((GzipDecoder::new(), reservation));
+        self.restart_timers();
+        Ok(())
+    }
+
+    /// Receives the next piece of a body of lines, or returns `None` at its end.
+    pub(super) async fn receive_lines(&mut self) -> Result<Option<(Bytes, Reservation)>, Error> {
+        self.restart_timers();
+        let (bytes, reservation) = self.receive(Extent::Lines).await?;
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        self.ensure_reserved(bytes, reservation).await.map(Some)
+    }
+
     /// Receives the whole body as one append.
     pub(super) async fn receive_body(&mut self) -> Result<(Bytes, Reservation), Error> {
-        let len = self.body.size_hint().exact();
+        let len = self
+            .body
+            .size_hint()
+            .exact()
+            .filter(|_| self.gzip.is_none());
         let len = len.map(|len| usize::try_from(len).unwrap_or(usize::MAX));
-        let (bytes, reservation) = self.receive(len).await?;
+        let (bytes, reservation) = self
+            .receive(len.map_or(Extent::Rest, Extent::Bytes))
+            .await?;
         // A connection can be reused only after the end of the body was read.
         if len.is_some() && self.fill(reservation.as_ref()).await? {
             return Err(Error::TooLarge);
@@ -147,12 +192,12 @@ impl Upload {
     /// Receives the next gRPC message as one append, and returns it without its prefix.
     pub(super) async fn receive_message(&mut self) -> Result<(Bytes, Reservation), Error> {
         self.restart_timers();
-        let (prefix, _) = self.receive(Some(PREFIX_LEN)).await?;
+        let (prefix, _) = self.receive(Extent::Bytes(PREFIX_LEN)).await?;
         let [0, a, b, c, d] = prefix[..] else {
             return Err(Error::Malformed);
         };
         let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-        let (bytes, reservation) = self.receive(Some(len)).await?;
+        let (bytes, reservation) = self.receive(Extent::Bytes(len)).await?;
         self.ensure_reserved(bytes, reservation).await
     }
 
@@ -161,6 +206,7 @@ impl Upload {
     /// connection instead of the refusal. This holds no memory of appends, and ends early if it
     /// stalls while other clients wait.
     pub(super) async fn discard(&mut self) {
+        self.gzip = None;
         self.restart_timers();
         let mut discarded = 0;
         while discarded <= DISCARDED_BYTES_MAX
@@ -213,22 +259,44 @@ impl Upload {
     /// cancel safe.
     pub(super) async fn wait_for_data(&mut self) -> Result<bool, Error> {
         while self.data.is_empty() {
-            let Some(frame) = self.body.frame().await else {
-                let is_cut = self.needs_end_stream && !self.body.is_end_stream();
-                return if is_cut {
-                    Err(Error::Stalled)
-                } else {
-                    Ok(false)
-                };
-            };
-            self.data = frame
-                .map_err(|_| Error::Stalled)?
-                .into_data()
-                .unwrap_or_default();
+            if let Some((decoder, _)) = &mut self.gzip
+                && let Some(data) = decoder.decode().map_err(|_| Error::InvalidGzip)?
+            {
+                if data.is_empty() {
+                    return Ok(false);
+                }
+                self.data = data;
+            } else {
+                let frame = self.next_frame().await?;
+                match (&mut self.gzip, frame) {
+                    (Some((decoder, _)), frame) => decoder.feed(frame),
+                    (None, Some(data)) => self.data = data,
+                    (None, None) => return Ok(false),
+                }
+            }
             self.progress_bytes += self.data.len();
-            self.may_have_unread_data = self.data.len() >= LARGE_READ_BYTES;
         }
         Ok(true)
+    }
+
+    /// Returns the next bytes as the client sent them, or `None` at the end of the body.
+    async fn next_frame(&mut self) -> Result<Option<Bytes>, Error> {
+        if self.has_ended {
+            return Ok(None);
+        }
+        let Some(frame) = self.body.frame().await else {
+            if self.needs_end_stream && !self.body.is_end_stream() {
+                return Err(Error::Stalled);
+            }
+            self.has_ended = true;
+            return Ok(None);
+        };
+        let data = frame
+            .map_err(|_| Error::Stalled)?
+            .into_data()
+            .unwrap_or_default();
+        self.may_have_unread_data = data.len() >= LARGE_READ_BYTES;
+        Ok(Some(data))
     }
 
     /// Works like [`Self::wait_for_data`], but fails if the upload times out, or if it stalls while
@@ -264,9 +332,12 @@ impl Upload {
         }
     }
 
-    /// Receives `len` bytes, or else the rest of the body. Only very short ones have no
-    /// reservation.
-    async fn receive(&mut self, len: Option<usize>) -> Result<(Bytes, Option<Reservation>), Error> {
+    /// Receives a part of the body. Only a very short one has no reservation.
+    async fn receive(&mut self, extent: Extent) -> Result<(Bytes, Option<Reservation>), Error> {
+        let len = match extent {
+            Extent::Bytes(len) => Some(len),
+            Extent::Lines | Extent::Rest => None,
+        };
         if len.is_some_and(|len| len > MESSAGE_BYTES_MAX) {
             return Err(Error::TooLarge);
         }
@@ -291,7 +362,16 @@ impl Upload {
                 bytes.reserve_exact(reserved - bytes.len());
             }
             let missing = len.unwrap_or(reserved).min(reserved) - bytes.len();
-            bytes.extend_from_slice(&self.data.split_to(missing.min(self.data.len())));
+            let available = missing.min(self.data.len());
+            if extent == Extent::Lines {
+                let skipped = PIECE_BYTES_MIN.saturating_sub(bytes.len());
+                let searched = self.data.get(skipped..available).unwrap_or_default();
+                if let Some(at) = searched.iter().position(|byte| *byte == b'\n') {
+                    bytes.extend_from_slice(&self.data.split_to(skipped + at + 1));
+                    break;
+                }
+            }
+            bytes.extend_from_slice(&self.data.split_to(available));
         }
         Ok((bytes.into(), reservation))
     }

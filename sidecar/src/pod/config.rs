@@ -60,6 +60,10 @@ pub struct Args {
     #[arg(long, env = "PYRAMID_LOCAL_LISTEN", default_value = LOCAL_LISTEN, value_name = "ADDRESS")]
     local_listen: SocketAddr,
 
+    /// Loopback address on which the pusher serves Kafka producers.
+    #[arg(long, env = "PYRAMID_KAFKA", value_name = "ADDRESS")]
+    kafka: Option<SocketAddr>,
+
     /// Address for health checks and metrics. The default covers the pod's IPv4 and IPv6 addresses.
     #[arg(
         long,
@@ -93,6 +97,8 @@ pub struct Config {
     pub append: Vec<String>,
     /// The address of the `Local` service.
     pub local: SocketAddr,
+    /// The address for Kafka producers, or `None` to disable it.
+    pub kafka: Option<SocketAddr>,
     /// The address for health checks and metrics.
     pub ops: SocketAddr,
     /// The condition under which the pod reports ready.
@@ -196,6 +202,7 @@ impl TryFrom<Args> for Config {
             subscriptions,
             append,
             local: args.local_listen,
+            kafka: args.kafka,
             ops: args.ops_listen,
             readiness: args.readiness,
             bootstrap: args.bootstrap,
@@ -270,6 +277,7 @@ mod tests {
             subscriptions: vec![],
             append: vec![],
             local: "127.0.0.1:7410".parse().unwrap(),
+            kafka: None,
             ops: "[::]:7411".parse().unwrap(),
             readiness: Readiness::Local,
             bootstrap: "/etc/pyramid/bootstrap".into(),

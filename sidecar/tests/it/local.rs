@@ -638,6 +638,17 @@ async fn non_loopback_addresses_are_refused() {
     }
 }
 
+#[tokio::test]
+async fn kafka_port_stays_on_loopback() {
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let config = pyramid_pusher::Config {
+        kafka: Some("0.0.0.0:0".parse().unwrap()),
+        ..config(&writer, &[])
+    };
+    let opened = pyramid_pusher::Ports::open(&config).await;
+    assert!(matches!(opened, Err(Error::NotLoopback { .. })));
+}
+
 #[tokio::test(start_paused = true)]
 async fn stop_waits_for_the_push_and_keeps_appends_open() {
     let (writer, application, pusher) = start_all().await;

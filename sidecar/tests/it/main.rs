@@ -18,6 +18,7 @@ mod erased;
 mod fake_application;
 mod halts;
 mod http;
+mod http_bodies;
 mod http_events;
 mod http_sessions;
 mod local;
@@ -92,6 +93,7 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
         subscriptions,
         pod: "pod".to_owned(),
         local: None,
+        kafka: None,
         ops: None,
         readiness: Readiness::CaughtUp,
         store_dir: None,
@@ -112,6 +114,7 @@ fn ports() -> Ports {
     };
     Ports {
         local: Some(open()),
+        kafka: None,
         ops: Some(open()),
         local_hosts: Vec::new(),
     }
@@ -148,7 +151,7 @@ impl TestPusher {
         let (sender, ready) = oneshot::channel();
         let mut task = JoinSet::new();
         task.spawn(run_with(config, environment, ports(), sender, stop.clone()));
-        let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
+        let ListenAddresses { local, ops, .. } = timeout(DEADLINE, ready).await.unwrap().unwrap();
         Self {
             local: local.unwrap(),
             ops: ops.unwrap(),

@@ -57,9 +57,9 @@ pub(super) struct PlanArgs {
     #[arg(long = "target", value_name = "NAME=TARGET", value_parser = parse_target)]
     targets: Vec<(String, Target)>,
 
-    /// Allow addresses other than loopback for --local-listen and for targets, as containers need.
-    /// Anyone who reaches the port can then append and read, without TLS. The Admin service must
-    /// stay on loopback.
+    /// Allow addresses other than loopback for --local-listen, --kafka and targets, as containers
+    /// need. Anyone who reaches the port can then append and read, without TLS. The Admin service
+    /// must stay on loopback.
     #[arg(long, help_heading = NETWORK_HEADING, display_order = AFTER_ADDRESSES)]
     pub(super) expose: bool,
 

@@ -44,6 +44,18 @@ impl SharedListener {
         })
     }
 
+    /// Binds the address of `--kafka`, if it is set.
+    pub(super) async fn for_kafka(address: Option<SocketAddr>) -> anyhow::Result<Option<Self>> {
+        let Some(address) = address else {
+            return Ok(None);
+        };
+        if !cfg!(feature = "kafka") {
+            return Err(pyramid_pusher::Error::NoKafka.into());
+        }
+        let bound = Self::bind(address, std::convert::identity).await;
+        bound.map(Some).context("--kafka")
+    }
+
     fn lend(&self) -> Option<BoundListener> {
         Some((self.address, Box::new(Arc::clone(&self.accept))))
     }
@@ -120,6 +132,7 @@ pub(super) struct DevPusher {
     pub(super) config: Config,
     pub(super) environment: Environment,
     pub(super) local: SharedListener,
+    pub(super) kafka: Option<SharedListener>,
     pub(super) ops: SharedListener,
 }
 
@@ -145,6 +158,7 @@ impl DevPusher {
             let ops = self.ops.lend();
             let ports = Ports {
                 local,
+                kafka: self.kafka.as_ref().and_then(SharedListener::lend),
                 ops,
                 local_hosts: hosts.clone(),
             };

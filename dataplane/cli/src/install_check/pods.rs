@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Api;
 use kube::api::ListParams;
 use pyramid_crds::Subscription;
-use pyramid_crds::annotation::{APPEND, FALSE, INJECT, INJECTED_BY, SUBSCRIPTIONS};
+use pyramid_crds::annotation::{FALSE, INJECT, INJECTED_BY, PUSHER_REQUESTS, SUBSCRIPTIONS};
 
 use super::CheckFinding;
 use crate::cluster::Cluster;
@@ -46,7 +46,9 @@ fn problems<'a>(pod: &'a ObjectMeta, subscriptions: &BTreeSet<String>) -> Vec<Po
     let Some(annotations) = &pod.annotations else {
         return Vec::new();
     };
-    let is_requested = annotations.contains_key(SUBSCRIPTIONS) || annotations.contains_key(APPEND);
+    let is_requested = PUSHER_REQUESTS
+        .iter()
+        .any(|name| annotations.contains_key(*name));
     let opts_out = annotations
         .get(INJECT)
         .is_some_and(|value| value.trim() == FALSE);
@@ -107,6 +109,7 @@ fn findings(
 
 #[cfg(test)]
 mod tests {
+    use pyramid_crds::annotation::APPEND;
     use serde_json::json;
 
     use super::*;

@@ -294,6 +294,7 @@ fn invalid_flags_are_rejected() {
             "both push stream orders to 127.0.0.1:1",
         ),
         (["--local-listen", "0.0.0.0:0"], "pass --expose"),
+        (["--kafka", "0.0.0.0:0"], "pass --expose"),
         (
             ["--expose", "--admin-listen=0.0.0.0:0"],
             "must stay on loopback",

@@ -342,8 +342,8 @@ fn dev_help_groups_its_flags() {
         "Options: --data-dir --replicas --output --help --version",
         "Subscription options: --subscribe --archived-only --at-least-once --park-to \
          --park-max-in-a-row --filename --namespace --target",
-        "Network options: --listen --admin-listen --local-listen --ops-listen --pusher-ops-listen \
-         --console-port --allow-host --expose",
+        "Network options: --listen --admin-listen --local-listen --kafka --ops-listen \
+         --pusher-ops-listen --console-port --allow-host --expose",
         "Object store options: --object-store --store-prefix --store-endpoint --store-region \
          --store-ca --store-credentials",
         "Chunk, disk and memory options: --chunk-bytes --chunk-age --archive-interval \

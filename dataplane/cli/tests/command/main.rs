@@ -14,6 +14,8 @@ mod errors;
 mod export;
 mod harness;
 mod help;
+#[cfg(feature = "kafka")]
+mod kafka;
 mod permissions;
 mod pusher;
 mod recover;

@@ -226,9 +226,23 @@ impl Writer for FakeWriterService {
 
     async fn list_streams(
         &self,
-        _request: Request<pb::ListStreamsRequest>,
+        request: Request<pb::ListStreamsRequest>,
     ) -> Result<Response<pb::ListStreamsResponse>, Status> {
-        Err(refusal(Reason::Unimplemented).into())
+        let state = self.0.lock();
+        ensure_leader(&state)?;
+        let request = request.into_inner();
+        let mut streams: Vec<_> = state
+            .streams
+            .iter()
+            .map(|(name, stream)| info(name, stream))
+            .filter(|it| it.name > request.after && it.name.starts_with(&request.prefix))
+            .collect();
+        streams.sort_by(|a, b| a.name.cmp(&b.name));
+        let more = (1..streams.len()).contains(&(request.limit as usize));
+        if more {
+            streams.truncate(request.limit as usize);
+        }
+        Ok(Response::new(pb::ListStreamsResponse { streams, more }))
     }
 
     async fn init_producer(

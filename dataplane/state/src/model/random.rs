@@ -656,6 +656,7 @@ impl EntryGenerator {
         let passed_ms = match self.random_below(40) {
             0 => DAY_MS + 3_600_000,
             1..=20 => self.random_below(2000),
+            21 => 15 * 60_000,
             _ => 0,
         };
         self.running_ms += passed_ms;
@@ -895,7 +896,10 @@ impl EntryGenerator {
             .one_in(4)
             .then(|| id_in_epoch(epoch, any_id % EPOCH_STEP));
         let names = if self.is_fault_free { 1 } else { 4 };
-        let name = format!("p{}", self.random_below(names));
+        let name = match self.random_below(names) {
+            3 => "pyramid.temporary/p".to_owned(),
+            number => format!("p{number}"),
+        };
         let new_id = id_in_epoch(model.epoch, 1 + self.random_below(50));
         init(stream_id, name, new_id, resume, self.one_in(2))
     }

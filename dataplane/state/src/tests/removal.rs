@@ -1,6 +1,9 @@
 //! Tests of removing producers, and of what their clients get afterwards.
 
-use pyramid_protocol::limits::{PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX};
+use pyramid_protocol::limits::{
+    PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX, PRODUCERS_PER_STREAM_MAX,
+    TEMPORARY_PRODUCER_IDLE_MS, TEMPORARY_PRODUCER_PREFIX,
+};
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{self as stored, ProducerRef};
 
@@ -279,7 +282,12 @@ fn idle_producers_are_found_across_streams_oldest_first() {
             &[(12, 3), (ORDERS, 2), (12, 1)][..],
             31,
         ),
-        (Some(Tenant::named("shop")), 9, &[][..], log.running_ms),
+        (
+            Some(Tenant::named("shop")),
+            9,
+            &[][..],
+            30 + TEMPORARY_PRODUCER_IDLE_MS,
+        ),
     ] {
         let expected = IdleProducers {
             producers: refs(found),
@@ -290,5 +298,72 @@ fn idle_producers_are_found_across_streams_oldest_first() {
             expected,
             "{owner:?} {len_max}"
         );
+    }
+}
+
+fn init_temporary(id: u64) -> Command {
+    init_producer(
+        ORDERS,
+        &format!("{TEMPORARY_PRODUCER_PREFIX}{id}"),
+        id,
+        None,
+    )
+}
+
+#[test]
+fn temporary_producers_replace_only_each_other() {
+    let mut log = TestLog::with_orders(0);
+    log.producer("weekly", 9_000);
+    log.running_ms = PRODUCER_IDLE_MS;
+    for id in 1..=PRODUCERS_PER_STREAM_MAX as u64 {
+        start(&mut log, init_temporary(id));
+    }
+    log.running_ms += TEMPORARY_PRODUCER_IDLE_MS - 1;
+    let native = init_producer(ORDERS, "new", 9_001, None);
+    assert_eq!(log.state.growth_bytes(&native), PRODUCER_BYTES);
+    start(&mut log, native);
+    assert_eq!(log.state.growth_bytes(&init_temporary(5_000)), 0);
+    assert_eq!(
+        log.apply_refused(init_temporary(5_000)),
+        ControlRefusal::TooManyProducers
+    );
+
+    log.running_ms += 1;
+    start(&mut log, init_temporary(5_000));
+    log.state = State::decode(&log.state.encode()).unwrap();
+    let exists = [1, 2, 9_000].map(|id| log.orders().producers.by_id(id).is_some());
+    assert_eq!(exists, [false, true, true]);
+    assert_eq!(
+        log.state.memory_bytes(),
+        STREAM_BYTES + (PRODUCERS_PER_STREAM_MAX + 2) * PRODUCER_BYTES,
+        "no tombstone is left"
+    );
+
+    let mut image = log.state.to_image();
+    image.streams[0].producers.last_mut().unwrap().name = TEMPORARY_PRODUCER_PREFIX.into();
+    let error = State::from_image(image).unwrap_err().to_string();
+    assert!(error.ends_with("too many producers"), "{error}");
+}
+
+#[test]
+fn idle_temporary_producers_are_evicted_first() {
+    let mut log = TestLog::with_orders(0);
+    log.producer("weekly", 7);
+    log.running_ms = 6 * PRODUCER_IDLE_MS;
+    start(&mut log, init_temporary(8));
+    log.running_ms += TEMPORARY_PRODUCER_IDLE_MS;
+    start(&mut log, init_temporary(9));
+    for (id, next_idle_ms) in [
+        (8, PRODUCER_IDLE_MS),
+        (7, log.running_ms + TEMPORARY_PRODUCER_IDLE_MS),
+    ] {
+        let expected = IdleProducers {
+            producers: refs(&[(ORDERS, id)]),
+            next_idle_ms,
+        };
+        for len_max in [1, 9] {
+            assert_eq!(log.state.idle_producers(None, len_max), expected);
+        }
+        assert_eq!(log.command(remove(&[(ORDERS, id)], true)), removed(1));
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct Eviction {
 
 impl Member {
     /// Evicts the longest idle producers of one tenant, or of all, until
-    /// `is_needed` is false or none has been idle for a day.
+    /// `is_needed` is false or none has been idle for long enough.
     pub(super) async fn evict_idle_producers(
         &self,
         owner: Option<&Tenant>,

@@ -300,7 +300,8 @@ pub(crate) fn bad_request(message: impl Into<String>) -> Refusal {
 fn too_many_producers() -> Refusal {
     let message = format!(
         "the stream has reached its limit of {PRODUCERS_PER_STREAM_MAX} producers, and none has \
-         been idle for a day; reuse a producer name, or append without a producer"
+         been idle for a day (15 minutes for temporary ones); reuse a producer name, or append \
+         without a producer"
     );
     Refusal::new(Reason::TooManyProducers, message)
 }

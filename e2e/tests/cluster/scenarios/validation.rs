@@ -209,6 +209,8 @@ pub(crate) async fn only_listed_appenders_can_append(cluster: &Cluster) -> anyho
         shop.kubectl(&["create", "serviceaccount", account]).await?;
         let job = example("job")?
             .replace("name: orders-append", &format!("name: {account}"))
+            // This annotation alone must get a Pod its pusher and its certificate.
+            .replace("pyramid.dev/append: orders", "pyramid.dev/kafka: 'true'")
             .replace(
                 "    spec:\n",
                 &format!("    spec:\n      serviceAccountName: {account}\n"),
@@ -216,6 +218,10 @@ pub(crate) async fn only_listed_appenders_can_append(cluster: &Cluster) -> anyho
         shop.apply(&job).await?;
     }
     shop.wait(&["--for=condition=Complete", "job/till"]).await?;
+    let log = shop
+        .kubectl(&["logs", "job/till", "--container", "pyramid-pusher"])
+        .await?;
+    ensure!(log.contains("kafka=127.0.0.1:9092"), "{log}");
     let refused = async || {
         let output = shop
             .kubectl(&["logs", "job/thief", "--container", "append"])

@@ -117,6 +117,7 @@ impl SimPusher {
             subscriptions: subscriptions.collect(),
             pod: format!("pod-{}", self.pod),
             local: None,
+            kafka: None,
             ops: None,
             readiness: Readiness::Local,
             store_dir: None,
@@ -139,6 +140,7 @@ impl SimPusher {
         let (ready, _receiver) = oneshot::channel();
         let ports = Ports {
             local,
+            kafka: None,
             ops: None,
             local_hosts: Vec::new(),
         };

@@ -156,7 +156,7 @@ pub(super) fn grant(
         return Err(Error::PodFinished { namespace, pod });
     }
     let annotations = pod.metadata.annotations.as_ref();
-    let is_annotated = [annotation::SUBSCRIPTIONS, annotation::APPEND]
+    let is_annotated = annotation::PUSHER_REQUESTS
         .iter()
         .any(|name| annotations.is_some_and(|annotations| annotations.contains_key(*name)));
     Ok(is_annotated.then_some(CertificateGrant::Pod))
@@ -408,7 +408,11 @@ mod tests {
 
     #[test]
     fn annotated_pod_is_granted_a_certificate() {
-        for name in ["pyramid.dev/subscriptions", "pyramid.dev/append"] {
+        for name in [
+            "pyramid.dev/subscriptions",
+            "pyramid.dev/append",
+            "pyramid.dev/kafka",
+        ] {
             assert_eq!(
                 grant_for(Some(&pod(&[name]))),
                 Ok(Some(CertificateGrant::Pod)),

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_crds::annotation::{
-    APPEND, FALSE, INJECT, INJECTED_BY, PUSHER_CPU_LIMIT as CPU_LIMIT,
+    APPEND, FALSE, INJECT, INJECTED_BY, KAFKA, PUSHER_CPU_LIMIT as CPU_LIMIT,
     PUSHER_CPU_REQUEST as CPU_REQUEST, PUSHER_MEMORY_LIMIT as MEMORY_LIMIT,
-    PUSHER_MEMORY_REQUEST as MEMORY_REQUEST, READINESS, SUBSCRIPTIONS, TRUE,
+    PUSHER_MEMORY_REQUEST as MEMORY_REQUEST, PUSHER_REQUESTS, READINESS, SUBSCRIPTIONS, TRUE,
 };
 use pyramid_crds::quantity::Quantity;
 use strsim::levenshtein;
@@ -15,9 +15,10 @@ use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, SUBSCRIPTIONS_MAX};
 /// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";
 /// The annotations that users may set.
-pub(super) const KNOWN_ANNOTATIONS: [&str; 8] = [
+pub(super) const KNOWN_ANNOTATIONS: [&str; 9] = [
     SUBSCRIPTIONS,
     APPEND,
+    KAFKA,
     INJECT,
     READINESS,
     CPU_REQUEST,
@@ -38,7 +39,7 @@ const QUOTED_CHARS_MAX: usize = 64;
 /// Whether the annotations request injection.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum InjectionMode {
-    /// Neither the subscriptions annotation nor the append annotation is set.
+    /// No annotation requests a pusher.
     Disabled,
     /// The Pod is annotated but has opted out.
     OptOut,
@@ -46,13 +47,15 @@ pub(super) enum InjectionMode {
     Inject(InjectionRequest),
 }
 
-/// A validated request for a pusher, with at least one Subscription or Stream.
+/// A validated request for a pusher, with at least a Subscription, a Stream or the Kafka port.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct InjectionRequest {
     /// The unique Subscription names in the Pod's namespace, in annotation order.
     pub(super) subscriptions: Vec<String>,
     /// The unique Streams as `name` or `namespace/name` in annotation order, or just `*`.
     pub(super) append: Vec<String>,
+    /// Whether the pusher serves Kafka producers.
+    pub(super) kafka: bool,
     pub(super) readiness: Readiness,
     pub(super) cpu: ResourceOverride,
     pub(super) memory: ResourceOverride,
@@ -101,7 +104,10 @@ impl InjectionRequest {
         let value = |name| annotations.get(name).map(|value| value.trim());
         let subscriptions = value(SUBSCRIPTIONS);
         let append = value(APPEND);
-        if subscriptions.is_none() && append.is_none() {
+        if !PUSHER_REQUESTS
+            .iter()
+            .any(|name| annotations.contains_key(name))
+        {
             return Ok(InjectionMode::Disabled);
         }
         match value(INJECT) {
@@ -118,6 +124,7 @@ impl InjectionRequest {
         let requested = Self {
             subscriptions: read_subscriptions(subscriptions.unwrap_or_default())?,
             append: read_append(append.unwrap_or_default())?,
+            kafka: value(KAFKA).map_or(Ok(false), read_kafka)?,
             readiness: value(READINESS).map_or(Ok(Readiness::default()), read_readiness)?,
             cpu: ResourceOverride {
                 request: value(CPU_REQUEST)
@@ -140,7 +147,7 @@ impl InjectionRequest {
                 .map(|name| (*name).to_owned())
                 .collect(),
         };
-        if requested.subscriptions.is_empty() && requested.append.is_empty() {
+        if requested.subscriptions.is_empty() && requested.append.is_empty() && !requested.kafka {
             return Err(InjectionRefusal::EmptyAnnotations);
         }
         Ok(InjectionMode::Inject(requested))
@@ -254,6 +261,19 @@ fn name_error(name: &str) -> Option<&'static str> {
         Some("must have a letter or digit at both ends and around each dot")
     } else {
         None
+    }
+}
+
+/// Refuses `false`, because the chart and the issuer see only whether the annotation exists.
+fn read_kafka(text: &str) -> Result<bool, InjectionRefusal> {
+    if text == TRUE {
+        Ok(true)
+    } else {
+        Err(refusal(
+            KAFKA,
+            text,
+            "use \"true\", or remove the annotation",
+        ))
     }
 }
 
@@ -701,7 +721,7 @@ mod tests {
             );
         }
         let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
-             subscriptions, append, inject, readiness, pusher-cpu-request, \
+             subscriptions, append, kafka, inject, readiness, pusher-cpu-request, \
              pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
         assert_eq!(unknown_annotation_warning("pyramid.dev/appendwxyz"), all);
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::annotations::{InjectionRequest, ResourceOverride};
-use super::refusal::{APPEND_PORT, InjectionRefusal, OPS_PORT, PUSHER_CONTAINER};
+use super::refusal::{APPEND_PORT, InjectionRefusal, KAFKA_PORT, OPS_PORT, PUSHER_CONTAINER};
 use crate::settings;
 
 /// The URL at which the application reaches the pusher.
@@ -192,6 +192,10 @@ fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec
         (
             "PYRAMID_LOCAL_LISTEN",
             Some(format!("127.0.0.1:{APPEND_PORT}")),
+        ),
+        (
+            "PYRAMID_KAFKA",
+            requested.kafka.then(|| format!("127.0.0.1:{KAFKA_PORT}")),
         ),
         ("PYRAMID_OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
         ("PYRAMID_GRACE_SECONDS", Some(grace_seconds.to_string())),

@@ -11,6 +11,8 @@ pub(crate) const PUSHER_CONTAINER: &str = "pyramid-pusher";
 pub(super) const APPEND_PORT: u64 = 7410;
 /// The port for health probes and metrics, on the Pod's address.
 pub(super) const OPS_PORT: u64 = 7411;
+/// The loopback port for Kafka producers, which is reserved only in a Pod that requests it.
+pub(super) const KAFKA_PORT: u64 = 9092;
 /// The ports that no other container in the Pod may use.
 pub(super) const RESERVED_PORTS: [u64; 2] = [APPEND_PORT, OPS_PORT];
 /// The maximum number of Subscriptions per Pod.
@@ -24,13 +26,13 @@ pub(crate) enum InjectionRefusal {
     /// With host networking, the pusher's loopback port would be open to the whole node.
     #[error(
         "the pod uses the host network, where any process on the node could append through the \
-         pusher; set hostNetwork to false, or remove the annotations {SUBSCRIPTIONS} and {APPEND}"
+         pusher; set hostNetwork to false, or remove the pod's pyramid.dev annotations"
     )]
     HostNetwork,
     /// The pusher image only exists for Linux.
     #[error(
         "the pusher only runs on Linux, but the pod requires Windows; run it on Linux, or remove \
-         the annotations {SUBSCRIPTIONS} and {APPEND}"
+         the pod's pyramid.dev annotations"
     )]
     Windows,
     /// A container declares one of the pusher's ports.

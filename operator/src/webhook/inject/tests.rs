@@ -634,8 +634,7 @@ fn is_injected(pod: &Value) -> bool {
 #[test]
 fn host_network_is_refused() {
     let text = "the pod uses the host network, where any process on the node could append through \
-        the pusher; set hostNetwork to false, or remove the annotations pyramid.dev/subscriptions \
-        and pyramid.dev/append";
+        the pusher; set hostNetwork to false, or remove the pod's pyramid.dev annotations";
     assert_eq!(
         refusal_message(&pod(
             &subscriber_annotations(),
@@ -652,7 +651,7 @@ fn host_network_is_refused() {
 #[test]
 fn windows_is_refused() {
     let text = "the pusher only runs on Linux, but the pod requires Windows; run it on Linux, or \
-        remove the annotations pyramid.dev/subscriptions and pyramid.dev/append";
+        remove the pod's pyramid.dev annotations";
     let os = |name| {
         pod(
             &subscriber_annotations(),
@@ -690,7 +689,7 @@ fn reserved_port_is_refused() {
             assert_eq!(refusal_message(&with(list, port, "TCP")), text);
             assert!(is_injected(&with(list, port, "UDP")));
         }
-        for port in [7409, 7412] {
+        for port in [7409, 7412, 9092] {
             assert!(is_injected(&with(list, port, "TCP")));
         }
     }
@@ -701,6 +700,29 @@ fn reserved_port_is_refused() {
             &json!({ "containers": without_protocol })
         ))
         .is_err()
+    );
+}
+
+#[test]
+fn kafka_annotation_opens_and_reserves_its_port() {
+    let with = |value: &str, port: u32| {
+        let containers = json!([{ "name": "app", "ports": [{ "containerPort": port }] }]);
+        pod(
+            &json!({ "pyramid.dev/kafka": value }),
+            &json!({ "containers": containers }),
+        )
+    };
+    let injected = injected_pod(&with("true", 9093));
+    let env = injected["spec"]["initContainers"][0]["env"].as_array();
+    let variable = json!({ "name": "PYRAMID_KAFKA", "value": "127.0.0.1:9092" });
+    assert!(env.unwrap().contains(&variable), "{injected}");
+    assert_eq!(
+        refusal_message(&with("true", 9092)),
+        "container \"app\" uses port 9092, which the pusher reserves; use a different port"
+    );
+    assert_eq!(
+        refusal_message(&with("false", 9093)),
+        "annotation pyramid.dev/kafka is \"false\"; use \"true\", or remove the annotation"
     );
 }
 

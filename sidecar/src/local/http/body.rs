@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
-use axum::http::{HeaderMap, StatusCode};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1 as pb;
@@ -27,6 +27,8 @@ const CURL_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
 /// The number of attributes or headers above which they are not even parsed.
 const FIELDS_MAX: usize = 1_000;
 
+const SPLIT_ADVICE: &str = "or send lines with ?split=true";
+
 type ParsedRecord = Result<pb::Record, String>;
 
 /// What the headers of a request give to each record that lacks it.
@@ -35,28 +37,146 @@ struct RecordDefaults {
     headers: Vec<pb::Header>,
 }
 
+impl RecordDefaults {
+    fn new(headers: &HeaderMap) -> Result<Self, Problem> {
+        Ok(Self {
+            key: key::from_headers(headers)?,
+            headers: shared_headers(headers),
+        })
+    }
+
+    /// Adds the key and the headers that `record` lacks, and encodes it.
+    fn encode_into(&self, mut record: pb::Record, bytes: &mut Vec<u8>) {
+        // The placeholder of an erased record can have no content.
+        if !record.erased {
+            if record.key.is_empty() {
+                record.key = self.key.clone();
+            }
+            let is_missing =
+                |it: &&pb::Header| record.headers.iter().all(|own| own.name != it.name);
+            let missing: Vec<_> = self.headers.iter().filter(is_missing).cloned().collect();
+            record.headers.extend(missing);
+        }
+        Records::encode_into(&record, bytes);
+    }
+}
+
+/// What each line of a body is.
+#[derive(Clone, Copy)]
+enum LineFormat {
+    Value,
+    Record,
+}
+
+impl LineFormat {
+    /// Returns the format, or `None` if the body does not have one record per line.
+    fn of(headers: &HeaderMap) -> Option<Self> {
+        let format = match media_type(headers.get(CONTENT_TYPE)?.as_bytes()).as_str() {
+            "application/x-ndjson" | "application/jsonl" => Self::Value,
+            "application/vnd.pyramid.records+jsonl" => Self::Record,
+            _ => return None,
+        };
+        (!cloudevents::is_binary(headers)).then_some(format)
+    }
+
+    /// Parses `line`, which is a part of `body`.
+    fn parse(self, body: &Bytes, line: &[u8]) -> ParsedRecord {
+        match self {
+            Self::Value => {
+                serde_json::from_slice::<&RawValue>(line).map_err(|error| error.to_string())?;
+                Ok(pb::Record {
+                    value: body.slice_ref(line),
+                    ..pb::Record::default()
+                })
+            }
+            Self::Record => {
+                check_field_count(line)?;
+                JsonRecord::parse(line).map_err(|error| error.to_string())
+            }
+        }
+    }
+}
+
+/// Divides the lines of a body among several appends.
+pub(super) struct LineSplitter {
+    format: LineFormat,
+    shared: RecordDefaults,
+    /// The number of the next line in the whole body.
+    line_number: u64,
+}
+
+impl LineSplitter {
+    pub(super) fn new(headers: &HeaderMap) -> Result<Self, Problem> {
+        let text = "split=true needs one record per line; set Content-Type to \
+                    application/x-ndjson or application/vnd.pyramid.records+jsonl";
+        Ok(Self {
+            format: LineFormat::of(headers).ok_or_else(|| Problem::unsupported(text))?,
+            shared: RecordDefaults::new(headers)?,
+            line_number: 1,
+        })
+    }
+
+    /// Removes the records of one append from `piece`, which has whole lines. Only a single record
+    /// may exceed `bytes_max`. Returns `None` if no record is left.
+    pub(super) fn take(
+        &mut self,
+        piece: &mut Bytes,
+        bytes_max: usize,
+    ) -> Result<Option<Records>, Problem> {
+        let mut bytes = Vec::new();
+        let mut count = 0;
+        while count < APPEND_RECORDS_MAX {
+            let Some(raw_line) = piece.split_inclusive(|byte| *byte == b'\n').next() else {
+                break;
+            };
+            let line_len = raw_line.len();
+            if let Some((_, line)) = lines(raw_line).next() {
+                let number = self.line_number;
+                let record = self
+                    .format
+                    .parse(piece, line)
+                    .map_err(|error| Problem::invalid(format!("line {number}: {error}")))?;
+                let len_before = bytes.len();
+                self.shared.encode_into(record, &mut bytes);
+                if count > 0 && bytes.len() > bytes_max.min(APPEND_BYTES_MAX) {
+                    bytes.truncate(len_before);
+                    break;
+                }
+                count += 1;
+            }
+            piece.advance(line_len);
+            self.line_number += 1;
+        }
+        (count > 0).then(|| check_records(bytes)).transpose()
+    }
+}
+
+/// Returns whether the body is compressed with gzip, and refuses any other encoding.
+pub(super) fn is_gzip(headers: &HeaderMap) -> Result<bool, Problem> {
+    let mut encodings = headers.get_all(CONTENT_ENCODING).iter();
+    let first = encodings
+        .next()
+        .map(|it| it.as_bytes().to_ascii_lowercase());
+    match (first.as_deref(), encodings.next()) {
+        (None | Some(b"identity"), None) => Ok(false),
+        (Some(b"gzip" | b"x-gzip"), None) => Ok(true),
+        _ => Err(Problem::unsupported(
+            "this Content-Encoding is not supported; use gzip, or send the body uncompressed",
+        )),
+    }
+}
+
 /// Returns the records of an append, in the format that its content type selects. Only an empty
 /// batch of CloudEvents, and a request with nothing but a cursor, have none.
 pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>, Problem> {
     if body.is_empty() && headers.contains_key(cursor::HEADER) && !describes_record(headers) {
         return Ok(None);
     }
-    let unsupported =
-        |text| Err(Problem::invalid(text).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
-    if headers
-        .get(CONTENT_ENCODING)
-        .is_some_and(|encoding| encoding != "identity")
-    {
-        return unsupported("Content-Encoding is not supported; send the body uncompressed");
-    }
     let content_type = headers
         .get(CONTENT_TYPE)
         .map(|it| it.as_bytes())
         .unwrap_or_default();
-    let shared = RecordDefaults {
-        key: key::from_headers(headers)?,
-        headers: shared_headers(headers),
-    };
+    let shared = RecordDefaults::new(headers)?;
     let media_type = media_type(content_type);
     if (media_type.starts_with(EVENT_TYPE_PREFIX) || cloudevents::is_binary(headers))
         && let Some(header) = shared
@@ -67,6 +187,10 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
         let name = &header.name;
         let text = format!("the header {HEADER_PREFIX}{name} cannot set an attribute of an event");
         return Err(Problem::invalid(text));
+    }
+    if let Some(format) = LineFormat::of(headers) {
+        let records = lines(&body).map(|(number, line)| (number, format.parse(&body, line)));
+        return collect("line", records, &shared).map(Some);
     }
     let records = match media_type.as_str() {
         "application/cloudevents+json" => collect("event", [(1, structured_event(&body))], &shared),
@@ -81,38 +205,15 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
             collect("event", (1..).zip(events), &shared)
         }
         other if other.starts_with(EVENT_TYPE_PREFIX) => {
-            return unsupported("CloudEvents are supported only in binary mode and as JSON");
+            return Err(Problem::unsupported(
+                "CloudEvents are supported only in binary mode and as JSON",
+            ));
         }
         _ if cloudevents::is_binary(headers) => collect(
             "event",
             [(1, cloudevents::parse_binary(headers, body))],
             &shared,
         ),
-        "application/x-ndjson" | "application/jsonl" => {
-            let value = |line: &[u8]| {
-                serde_json::from_slice::<&RawValue>(line).map_err(|error| error.to_string())?;
-                Ok(pb::Record {
-                    value: body.slice_ref(line),
-                    ..pb::Record::default()
-                })
-            };
-            collect(
-                "line",
-                lines(&body).map(|(number, line)| (number, value(line))),
-                &shared,
-            )
-        }
-        "application/vnd.pyramid.records+jsonl" => {
-            let record = |line| {
-                check_field_count(line)?;
-                JsonRecord::parse(line).map_err(|error| error.to_string())
-            };
-            collect(
-                "line",
-                lines(&body).map(|(number, line)| (number, record(line))),
-                &shared,
-            )
-        }
         media_type => {
             let mut record = pb::Record {
                 value: body,
@@ -181,19 +282,9 @@ fn collect(
     let mut bytes = Vec::new();
     let mut count = 0;
     for (number, record) in parsed {
-        let mut record =
+        let record =
             record.map_err(|error| Problem::invalid(format!("{noun} {number}: {error}")))?;
-        // The placeholder of an erased record can have no content.
-        if !record.erased {
-            if record.key.is_empty() {
-                record.key = shared.key.clone();
-            }
-            let is_missing =
-                |it: &&pb::Header| record.headers.iter().all(|own| own.name != it.name);
-            let missing: Vec<_> = shared.headers.iter().filter(is_missing).cloned().collect();
-            record.headers.extend(missing);
-        }
-        Records::encode_into(&record, &mut bytes);
+        shared.encode_into(record, &mut bytes);
         count += 1;
         if bytes.len() > APPEND_BYTES_MAX || count > APPEND_RECORDS_MAX {
             break;
@@ -207,11 +298,10 @@ pub(super) fn check_records(mut bytes: Vec<u8>) -> Result<Records, Problem> {
     bytes.shrink_to_fit();
     Records::check(bytes.into()).map_err(|error| match error {
         records::Error::TooLong { .. } => Problem::too_large(format!(
-            "the records exceed {APPEND_BYTES_MAX} bytes; split them"
+            "the records exceed {APPEND_BYTES_MAX} bytes; split them, {SPLIT_ADVICE}"
         )),
-        records::Error::TooMany | records::Error::RecordTooLong { .. } => {
-            Problem::too_large(error.to_string())
-        }
+        records::Error::TooMany => Problem::too_large(format!("{error}, {SPLIT_ADVICE}")),
+        records::Error::RecordTooLong { .. } => Problem::too_large(error.to_string()),
         records::Error::Empty
         | records::Error::KeyTooLong { .. }
         | records::Error::TooManyHeaders { .. }
@@ -325,7 +415,6 @@ mod tests {
             parsed(&[("content-type", CURL_DEFAULT_TYPE)], "a").unwrap(),
             ["a"]
         );
-        assert_eq!(parsed(&[("content-encoding", "gzip")], "a"), Err(415));
         assert_eq!(parsed(&[("pyramid-header-pyramid.x", "1")], "a"), Err(400));
     }
 
@@ -476,6 +565,27 @@ mod tests {
                 assert_eq!(check_field_count(json.as_bytes()).is_ok(), is_allowed);
             }
         }
+    }
+
+    #[test]
+    fn lines_are_split_at_the_limits_of_an_append() {
+        let counts = |body: String, bytes_max| {
+            let headers = HeaderMap::from_iter([(CONTENT_TYPE, LINES.1.parse().unwrap())]);
+            let mut splitter = LineSplitter::new(&headers).unwrap();
+            let mut piece = Bytes::from(body);
+            std::iter::from_fn(|| splitter.take(&mut piece, bytes_max).unwrap())
+                .map(|records| records.count())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(counts("1\n\n".repeat(4096), usize::MAX), [4096]);
+        assert_eq!(counts("1\r\n".repeat(4097), usize::MAX), [4096, 1]);
+        // Each of these records takes 5 bytes.
+        assert_eq!(counts("1\n".repeat(3), 10), [2, 1]);
+        assert_eq!(counts("1\n".repeat(3), 9), [1, 1, 1]);
+        assert_eq!(counts("1\n".repeat(2), 0), [1, 1]);
+        // Tags, lengths and quotes take 10 bytes.
+        let quarter = format!("\"{}\"\n", "x".repeat(APPEND_BYTES_MAX / 4 - 10));
+        assert_eq!(counts(quarter.repeat(4) + "1", usize::MAX), [4, 1]);
     }
 
     #[test]

@@ -20,6 +20,8 @@ const DETAIL_BYTES_MAX: usize = 1_000;
 pub(crate) struct Problem {
     pub(super) status: StatusCode,
     pub(super) refusal: Refusal,
+    /// The records of a split body that were acknowledged before the refusal.
+    pub(super) record_count: Option<u64>,
 }
 
 impl Problem {
@@ -31,12 +33,20 @@ impl Problem {
         Self::invalid(message).with_status(StatusCode::PAYLOAD_TOO_LARGE)
     }
 
+    pub(super) fn unsupported(message: &str) -> Self {
+        Self::invalid(message).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE)
+    }
+
     pub(super) fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let Self { status, refusal } = self;
+        let Self {
+            status,
+            refusal,
+            record_count,
+        } = self;
         let mut problem = json!({
             "title": status.canonical_reason(),
             "status": status.as_u16(),
@@ -59,6 +69,9 @@ impl Problem {
         if let Some(((name, value), fields)) = detail.zip(problem.as_object_mut()) {
             fields.insert(name.to_owned(), value);
         }
+        if let Some((count, fields)) = record_count.zip(problem.as_object_mut()) {
+            fields.insert("record_count".to_owned(), count.into());
+        }
         problem
     }
 }
@@ -76,6 +89,7 @@ impl From<Refusal> for Problem {
         Self {
             status: status(&refusal),
             refusal,
+            record_count: None,
         }
     }
 }
@@ -92,7 +106,7 @@ impl From<upload::Error> for Problem {
         match error {
             upload::Error::TooLarge => problem.with_status(StatusCode::PAYLOAD_TOO_LARGE),
             upload::Error::Stalled => problem.with_status(StatusCode::REQUEST_TIMEOUT),
-            upload::Error::Malformed | upload::Error::Busy => problem,
+            upload::Error::Malformed | upload::Error::InvalidGzip | upload::Error::Busy => problem,
         }
     }
 }

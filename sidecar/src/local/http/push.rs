@@ -26,7 +26,9 @@ use serde_json::value::RawValue;
 
 use super::body::{check_field_count, check_records};
 use super::problem::Problem;
-use super::{HttpApi, PathResult, append_options, cursor_json, receive_body, with_records};
+use super::{
+    HttpApi, PathResult, append_options, apply_encoding, cursor_json, receive_body, with_records,
+};
 use crate::local::strip_redirect;
 use crate::local::upload::Upload;
 
@@ -87,6 +89,7 @@ async fn receive(
              put keys and headers into its records",
         ));
     }
+    apply_encoding(&mut upload, &head.headers).await?;
     let (body, reservation) = receive_body(&mut upload).await?;
     let append = parse(&body)?;
     drop(body);

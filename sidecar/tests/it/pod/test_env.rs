@@ -195,6 +195,7 @@ impl TestEnv {
                 .collect(),
             append: vec!["orders".to_owned()],
             local: ANY_PORT,
+            kafka: None,
             ops: ANY_PORT,
             readiness: Readiness::CaughtUp,
             bootstrap: self.path("bootstrap"),
@@ -228,7 +229,7 @@ impl TestEnv {
             sender,
             stop.clone(),
         ));
-        let ListenAddresses { local, ops } = timeout(DEADLINE, ready).await.unwrap().unwrap();
+        let ListenAddresses { local, ops, .. } = timeout(DEADLINE, ready).await.unwrap().unwrap();
         TestPusher {
             local: local.unwrap(),
             ops: ops.unwrap(),

@@ -1,0 +1,98 @@
+"""Runs the code blocks of the guide for Debezium. `make kafka-test` starts it in a private network."""
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import sys
+from glob import glob
+
+import psycopg
+
+from clients import JAVA
+from harness import RECIPES, ROOT, TestCase
+
+GUIDE = ROOT / "docs/guides/copy-tables-with-debezium.md"
+SERVER = "postgresql://postgres@127.0.0.1"
+STREAM = "shop.public.order-items"
+# PostgreSQL refuses to run as root.
+UNPRIVILEGED = ["unshare", "--map-user=65534", "--map-group=65534"]
+ROWS = "SELECT * FROM order_items ORDER BY order_id, line"
+INSERT = "INSERT INTO order_items SELECT n / 5, n % 5, 'größe ' || n, 1 FROM generate_series({}, {}) n"
+# PostgreSQL stores this value outside its row, and leaves it out of an update that does not change it.
+LARGE_VALUE = "UPDATE order_items SET product = (SELECT string_agg(md5(n::text), '') FROM generate_series(1, 500) n) WHERE order_id = 2"
+
+
+class Debezium(TestCase):
+    poll_seconds = 0.2
+
+    def start_postgresql(self):
+        path = ":".join([os.environ["PATH"], *sorted(glob("/usr/lib/postgresql/*/bin"), reverse=True)])
+        initdb = shutil.which("initdb", path=path) or self.fail("PostgreSQL is missing (on Debian: apt-get install postgresql)")
+        result = self.run_command(*UNPRIVILEGED, initdb, "--no-sync", "--auth=trust", "--username=postgres", "--locale=C.UTF-8", "data")
+        self.assertEqual(result.returncode, 0, result)
+        server = self.start(*UNPRIVILEGED, shutil.which("postgres", path=path), "-D", "data", "-k", "", "--wal_level=logical", "--fsync=off")
+        self.addCleanup(server.wait)
+        self.addCleanup(server.send_signal, signal.SIGQUIT)
+        self.until("PostgreSQL is ready", lambda: psycopg.pq.PGconn.ping(SERVER.encode()) == psycopg.pq.Ping.OK)
+
+    def create_database(self, name):
+        with psycopg.connect(SERVER, autocommit=True) as db:
+            db.execute(f"CREATE DATABASE {name}")
+        return self.enterContext(psycopg.connect(f"{SERVER}/{name}", autocommit=True))
+
+    def start_connect(self, command):
+        """Does what connect-standalone.sh does, which Maven lacks."""
+        libraries = [f"{os.environ['KAFKA_TOOLS']}/*", *glob(f"{os.environ['KAFKA']}/slf4j-simple-*")]
+        return self.start(*JAVA, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", ":".join(libraries),
+                          "org.apache.kafka.connect.cli.ConnectStandalone", *shlex.split(command)[1:])
+
+    def wait_equal(self):
+        rows = self.shop.execute(ROWS).fetchall()
+        self.until("the copy equals the table", lambda: self.copy.execute(ROWS).fetchall() == rows)
+
+    def change_rows(self, line):
+        self.shop.execute(f"""
+            UPDATE order_items SET quantity = quantity + 1 WHERE order_id % 2 = 0;
+            UPDATE order_items SET quantity = quantity * 3 WHERE order_id % 4 = 0;
+            DELETE FROM order_items WHERE line = {line} AND order_id % 3 = 0;
+            INSERT INTO order_items VALUES (0, {line}, 'inserted again', 7);
+            UPDATE order_items SET line = line + 10 WHERE line = {line} AND order_id % 3 = 1""")
+
+    def test_copy_with_four_shards_stays_equal(self):
+        source, manifests, dev, target, _, worker, connector, connect = re.findall(r"(?s)```\w+\n(.*?)```", GUIDE.read_text())
+        for name, text in {"copy.yaml": manifests, "worker.properties": worker, "shop.properties": connector}.items():
+            (self.directory / name).write_text(text)
+        shutil.copytree(os.environ["DEBEZIUM"], self.directory / "plugins/debezium")
+        self.start_postgresql()
+        self.shop = self.create_database("shop")
+        self.shop.execute(source)
+        self.shop.execute(INSERT.format(0, 199))
+        self.shop.execute(LARGE_VALUE)
+        self.copy = self.create_database("reports")
+        self.reset_database(self.copy)
+        self.copy.execute(target)
+        self.start(sys.executable, RECIPES / "debezium_copy.py", env=os.environ | {"DATABASE_URL": f"{SERVER}/reports"})
+        self.start_dev(*shlex.split(dev)[2:])
+        process = self.start_connect(connect)
+        self.wait_equal()
+        self.change_rows(line=0)
+        self.wait_equal()
+
+        # A crash takes Connect back to offsets that it saved earlier, so it can repeat changes.
+        offsets = self.directory / "connect.offsets"
+        self.until("an offset after the snapshot is saved", lambda: offsets.exists() and b"lsn_proc" in offsets.read_bytes())
+        self.change_rows(line=1)
+        self.wait_equal()
+        process.kill()
+        process.wait()
+        self.change_rows(line=2)
+        self.shop.execute(INSERT.format(200, 219))
+        self.start_connect(connect)
+        self.wait_equal()
+        self.wait_applied(STREAM)
+        self.assertEqual(self.copy.execute(ROWS).fetchall(), self.shop.execute(ROWS).fetchall())
+        self.assertIn("kafka-tombstone", {header["name"] for it in self.records(STREAM) for header in it["headers"]})
+        end = self.api.get(f"/streams/{STREAM}").json()["next"]
+        self.until("four shards are at the end", lambda: self.copy.execute("SELECT FROM pyramid_positions WHERE position = %s", [end]).rowcount == 4)

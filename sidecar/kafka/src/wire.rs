@@ -1,0 +1,223 @@
+//! Reads and writes the fields of Kafka's messages.
+//!
+//! A request is never held as a whole, and no length in it causes an allocation before it is checked
+//! and charged. An error of the kind [`io::ErrorKind::Other`] is the port's reason for disconnecting.
+
+use std::io;
+
+use bytes::BufMut;
+use pyramid_runtime::Reservation;
+use pyramid_runtime::net::AcceptedConnection;
+use pyramid_runtime::text::truncate;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, ReadHalf};
+
+use crate::failure::Failure;
+use crate::memory::Memory;
+
+/// The maximum size of a request, which is Kafka's default. The first four bytes of HTTP and TLS
+/// read as a larger size, so a web page cannot send a request.
+pub(crate) const REQUEST_BYTES_MAX: usize = 100 << 20;
+/// The maximum number of elements in all arrays of a request: 1,024 topics with their partitions.
+pub(crate) const REQUEST_ELEMENTS_MAX: usize = 2048;
+/// The maximum length of a name in a request, and of an error message in a response.
+pub(crate) const STRING_BYTES_MAX: usize = 400;
+/// The memory for the response to one element, which has at most a name and a message.
+const ELEMENT_BYTES: usize = 1 << 10;
+
+/// The receiving half of a connection.
+pub(crate) type Input = BufReader<ReadHalf<AcceptedConnection>>;
+
+/// The unread part of one request.
+pub(crate) struct Request<'a> {
+    input: &'a mut Input,
+    memory: &'a Memory,
+    remaining_bytes: usize,
+    element_count: usize,
+    response_memory: Vec<Reservation>,
+}
+
+impl<'a> Request<'a> {
+    /// Reads the size of the next request.
+    pub(crate) async fn start(input: &'a mut Input, memory: &'a Memory) -> io::Result<Self> {
+        let mut request = Self {
+            input,
+            memory,
+            remaining_bytes: size_of::<u32>(),
+            element_count: 0,
+            response_memory: Vec::new(),
+        };
+        request.remaining_bytes = u32::from_be_bytes(request.fixed().await?) as usize;
+        if request.remaining_bytes > REQUEST_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "the client sent HTTP, TLS or a request above {REQUEST_BYTES_MAX} bytes; use a \
+                 Kafka producer with security.protocol=PLAINTEXT"
+            )));
+        }
+        Ok(request)
+    }
+
+    /// Skips the remaining fields, and returns the memory that is reserved for the response.
+    pub(crate) async fn finish(mut self) -> io::Result<Vec<Reservation>> {
+        self.skip(self.remaining_bytes).await?;
+        Ok(self.response_memory)
+    }
+
+    pub(crate) fn remaining_bytes(&self) -> usize {
+        self.remaining_bytes
+    }
+
+    pub(crate) async fn fill(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+        self.advance(buffer.len())?;
+        let mut filled = 0;
+        while let Some(rest) = buffer.get_mut(filled..).filter(|it| !it.is_empty()) {
+            self.wait_for_data().await?;
+            filled += self.input.read(rest).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn skip(&mut self, mut len: usize) -> io::Result<()> {
+        self.advance(len)?;
+        while len > 0 {
+            let skipped = self.wait_for_data().await?.min(len);
+            self.input.consume(skipped);
+            len -= skipped;
+        }
+        Ok(())
+    }
+
+    fn advance(&mut self, len: usize) -> io::Result<()> {
+        self.remaining_bytes = self
+            .remaining_bytes
+            .checked_sub(len)
+            .ok_or_else(malformed)?;
+        Ok(())
+    }
+
+    /// Returns the number of buffered bytes, which is at least one.
+    async fn wait_for_data(&mut self) -> io::Result<usize> {
+        let memory = self.memory;
+        tokio::select! {
+            biased;
+            buffered = self.input.fill_buf() => match buffered?.len() {
+                0 => Err(io::ErrorKind::UnexpectedEof.into()),
+                len => Ok(len),
+            },
+            () = memory.stalled() => {
+                Err(io::Error::other("the client stalled in a request while others needed its memory"))
+            }
+        }
+    }
+
+    pub(crate) async fn fixed<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.fill(&mut bytes).await?;
+        Ok(bytes)
+    }
+
+    pub(crate) async fn i8(&mut self) -> io::Result<i8> {
+        self.fixed().await.map(i8::from_be_bytes)
+    }
+
+    pub(crate) async fn i16(&mut self) -> io::Result<i16> {
+        self.fixed().await.map(i16::from_be_bytes)
+    }
+
+    pub(crate) async fn i32(&mut self) -> io::Result<i32> {
+        self.fixed().await.map(i32::from_be_bytes)
+    }
+
+    /// Reads the length of an array or of bytes. Null counts as empty.
+    pub(crate) async fn length(&mut self) -> io::Result<usize> {
+        let len = usize::try_from(self.i32().await?).unwrap_or(0);
+        if len > self.remaining_bytes {
+            return Err(malformed());
+        }
+        Ok(len)
+    }
+
+    /// Reads the length of an array, and reserves memory for the responses to its elements.
+    pub(crate) async fn array(&mut self) -> io::Result<usize> {
+        let len = self.length().await?;
+        self.reserve_elements(len).await?;
+        Ok(len)
+    }
+
+    /// Reserves memory for `len` elements of the response.
+    pub(crate) async fn reserve_elements(&mut self, len: usize) -> io::Result<()> {
+        self.element_count += len;
+        if self.element_count > REQUEST_ELEMENTS_MAX {
+            return Err(io::Error::other(format!(
+                "a request has more than {REQUEST_ELEMENTS_MAX} topics and partitions together; \
+                 divide the topics among several producers"
+            )));
+        }
+        let reservation = self.memory.reserve(len * ELEMENT_BYTES).await?;
+        self.response_memory.push(reservation);
+        Ok(())
+    }
+
+    /// Works like [`Self::array`], and starts an array of the same length in the response.
+    pub(crate) async fn echo_array(&mut self, response: &mut Vec<u8>) -> io::Result<usize> {
+        let len = self.array().await?;
+        response.put_length(len);
+        Ok(len)
+    }
+
+    pub(crate) async fn name(&mut self) -> io::Result<String> {
+        let len = usize::try_from(self.i16().await?).unwrap_or(0);
+        if len > STRING_BYTES_MAX {
+            let reason = format!("a name exceeds {STRING_BYTES_MAX} bytes; use a shorter one");
+            return Err(io::Error::other(reason));
+        }
+        let mut bytes = vec![0; len];
+        self.fill(&mut bytes).await?;
+        String::from_utf8(bytes).map_err(|_| malformed())
+    }
+
+    /// Skips a string, and returns its length. Null counts as empty.
+    pub(crate) async fn skip_string(&mut self) -> io::Result<usize> {
+        let len = usize::try_from(self.i16().await?).unwrap_or(0);
+        self.skip(len).await?;
+        Ok(len)
+    }
+}
+
+fn malformed() -> io::Error {
+    io::Error::other("the client sent a malformed request")
+}
+
+/// Writes the fields that are not plain numbers.
+pub(crate) trait PutField: BufMut {
+    fn put_length(&mut self, len: usize) {
+        self.put_i32(i32::try_from(len).expect("the limits of a request bound its response"));
+    }
+
+    fn put_string(&mut self, text: &str) {
+        let text = truncate(text, STRING_BYTES_MAX);
+        self.put_i16(i16::try_from(text.len()).expect("the text was truncated"));
+        self.put_slice(text.as_bytes());
+    }
+
+    fn put_null_string(&mut self) {
+        self.put_i16(-1);
+    }
+
+    /// The port slows clients down by responding later, and never asks them to wait.
+    fn put_throttle_time(&mut self) {
+        self.put_i32(0);
+    }
+
+    fn put_error_code(&mut self, failure: Option<&Failure>) {
+        self.put_i16(failure.map_or(0, |it| it.code as i16));
+    }
+
+    fn put_error_message(&mut self, failure: Option<&Failure>) {
+        match failure {
+            Some(failure) => self.put_string(&failure.reason),
+            None => self.put_null_string(),
+        }
+    }
+}
+
+impl PutField for Vec<u8> {}

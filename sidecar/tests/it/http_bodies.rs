@@ -1,0 +1,150 @@
+//! Tests HTTP appends whose bodies are compressed, or are split into several appends.
+
+use std::io::Write as _;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use pyramid_client::fake_writer::FakeWriter;
+use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+
+use crate::local_limits::{HEADERS, response, send};
+use crate::{TestPusher, config};
+
+const SPLIT: &str = "?split=true";
+const LINES: &str = "Content-Type: application/x-ndjson\r\n";
+const GZIP_LINES: &str = "Content-Type: application/x-ndjson\r\nContent-Encoding: gzip\r\n";
+
+async fn start() -> (FakeWriter, TestPusher) {
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    let pusher = TestPusher::start_with(&writer, config(&writer, &[])).await;
+    (writer, pusher)
+}
+
+fn gzip(text: &str) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(text.as_bytes()).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn head(query: &str, headers: &str, len: usize) -> String {
+    format!("POST /v1/streams/a/records{query} {HEADERS}{headers}Content-Length: {len}\r\n\r\n")
+}
+
+/// Appends to stream `a`, and returns the status and the body of the response.
+async fn post(pusher: &TestPusher, query: &str, headers: &str, body: &[u8]) -> (u16, Value) {
+    let mut connection = send(pusher, &head(query, headers, body.len())).await;
+    connection.write_all(body).await.unwrap();
+    let (status, text) = response(&mut connection).await;
+    let (_, json) = text.split_once("\r\n\r\n").unwrap();
+    (status, serde_json::from_str(json).unwrap())
+}
+
+/// Returns lines of 99 bytes, so that the pieces of a body do not end with a line by chance.
+fn numbered_lines(count: usize) -> Vec<String> {
+    (0..count).map(|it| format!("\"{it:097}\"")).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_complete_gzip_is_appended() {
+    let (writer, pusher) = start().await;
+    let body = gzip("tea");
+    for (encoding, body, expected) in [
+        ("GZIP", &body[..], 200),
+        ("identity", &b"jam"[..], 200),
+        ("gzip", &body[..body.len() - 1], 400),
+        ("gzip", &b"this is not compressed"[..], 400),
+        ("br", &body[..], 415),
+        ("gzip, gzip", &body[..], 415),
+        ("identity\r\nContent-Encoding: gzip", &body[..], 415),
+    ] {
+        let headers = format!("Content-Encoding: {encoding}\r\n");
+        let (status, json) = post(&pusher, "", &headers, body).await;
+        assert_eq!(status, expected, "{encoding}: {json}");
+    }
+    assert_eq!(writer.values("a"), ["tea", "jam"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_applies_to_the_decompressed_body_or_line() {
+    let (writer, pusher) = start().await;
+    let blanks = gzip(&" ".repeat(MESSAGE_BYTES_MAX / 64 - 1)).repeat(64);
+    for (query, end, expected) in [
+        ("", format!("{:62}\n1", ""), 200),
+        ("", format!("{:63}\n2", ""), 413),
+        (SPLIT, format!("{:63}\n3", ""), 200),
+        (SPLIT, format!("{:64}\n4", ""), 413),
+    ] {
+        let body = [blanks.clone(), gzip(&end)].concat();
+        assert_eq!(post(&pusher, query, GZIP_LINES, &body).await.0, expected);
+    }
+    assert_eq!(writer.values("a"), ["1", "3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn split_body_is_appended_whole_and_in_order() {
+    let lines = numbered_lines(5_000);
+    let text = lines.join("\n");
+    for (headers, body) in [(GZIP_LINES, gzip(&text)), (LINES, text.into_bytes())] {
+        let (writer, pusher) = start().await;
+        assert_eq!(post(&pusher, "", headers, &body).await.0, 413);
+        let (status, it) = post(&pusher, SPLIT, headers, &body).await;
+        assert_eq!(
+            json!([
+                status,
+                it["first_offset"],
+                it["next_offset"],
+                it["record_count"]
+            ]),
+            json!([200, 0, 5_000, 5_000])
+        );
+        assert_eq!(writer.values("a"), lines);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_split_reports_the_prefix_that_it_wrote() {
+    let (writer, pusher) = start().await;
+    let mut lines = numbered_lines(9_000);
+    lines[2_999] = "tea".to_owned();
+    let (status, it) = post(&pusher, SPLIT, LINES, lines.join("\n").as_bytes()).await;
+    // The first piece ends with the line that reaches 192 KiB.
+    assert_eq!(
+        json!([status, it["effect"], it["retry"], it["record_count"]]),
+        json!([400, "UNKNOWN", false, 1_967])
+    );
+    assert!(
+        it["detail"].as_str().unwrap().contains("line 3000:"),
+        "{it}"
+    );
+    assert_eq!(writer.values("a"), lines[..1_967]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_split_writes_no_part_of_a_line() {
+    let (writer, pusher) = start().await;
+    let lines = numbered_lines(1_967);
+    let request = format!("{}{}\n12", head(SPLIT, LINES, 1 << 30), lines.join("\n"));
+    let (status, text) = response(&mut send(&pusher, &request).await).await;
+    assert!(status == 500 && !text.contains("retry-after"), "{text}");
+    assert_eq!(writer.values("a"), lines);
+}
+
+#[tokio::test(start_paused = true)]
+async fn split_needs_lines_and_takes_no_condition() {
+    let (writer, pusher) = start().await;
+    for option in [
+        "If-Match: 1:0:0",
+        "Pyramid-Key: k\r\nPyramid-Unchanged-Since: 1:0:0",
+        "Pyramid-Cursor: c\r\nPyramid-Cursor-Next: 1",
+        "Pyramid-Producer: 1:1\r\nPyramid-Sequence: 0",
+    ] {
+        let headers = format!("{LINES}{option}\r\n");
+        assert_eq!(post(&pusher, SPLIT, &headers, b"1").await.0, 400);
+    }
+    assert_eq!(post(&pusher, SPLIT, "", b"1").await.0, 415);
+    let (status, empty) = post(&pusher, SPLIT, LINES, b"\n").await;
+    assert_eq!(json!([status, empty["record_count"]]), json!([200, 0]));
+    assert!(writer.values("a").is_empty());
+}
