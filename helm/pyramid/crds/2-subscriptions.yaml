@@ -84,6 +84,7 @@ spec:
             properties:
               delivery:
                 default:
+                  guarantee: ExactlyOnce
                   mode: Broadcast
                   pushTimeoutSeconds: 30
                   shards: 1
@@ -97,6 +98,20 @@ spec:
                       loses acknowledged appends that were not archived, unless an outbox, a relay or an
                       import resends them.
                     type: boolean
+                  guarantee:
+                    default: ExactlyOnce
+                    description: >-
+                      With ExactlyOnce, the application stores its position in its own database. With
+                      AtLeastOnce, Pyramid stores it, and posts each record as a CloudEvent, which a
+                      status of 2xx acknowledges. AtLeastOnce needs the mode Exclusive and
+                      target.protocol HTTP. Immutable.
+                    enum:
+                    - ExactlyOnce
+                    - AtLeastOnce
+                    type: string
+                    x-kubernetes-validations:
+                    - message: delivery.guarantee is immutable
+                      rule: self == oldSelf
                   maxPushBytes:
                     description: >-
                       The maximum size of the records in one push, in bytes, without the overhead of
@@ -109,7 +124,8 @@ spec:
                   maxPushRecords:
                     description: >-
                       The maximum number of records in one push. A push over HTTP never has more than
-                      4096.
+                      4096. With AtLeastOnce, it is the number of records per shard that a crash can
+                      repeat, at most 100.
                     format: int32
                     maximum: 1000000
                     minimum: 1
@@ -132,7 +148,7 @@ spec:
                     description: >-
                       How long the application may take to handle one push, in seconds. After a
                       timeout, the next push has half as many records. For a single record the timeout grows
-                      instead, up to 5 minutes.
+                      instead, up to 5 minutes. With AtLeastOnce, it applies to each request.
                     format: int32
                     maximum: 3600
                     minimum: 1
@@ -335,7 +351,8 @@ spec:
                   position: Earliest
                 description: >-
                   Where delivery starts in a Stream for which the application has no stored
-                  offset. Immutable.
+                  offset. With AtLeastOnce, a Subscription that is recreated within 7 days continues
+                  instead. Immutable.
                 properties:
                   position:
                     default: Earliest
@@ -476,9 +493,9 @@ spec:
                   protocol:
                     default: GRPC
                     description: >-
-                      GRPC calls the service pyramid.v1.Consumer, and HTTP posts JSON. Use a port
-                      that listens only on loopback, because anyone who reaches the handler can forge
-                      records.
+                      GRPC calls the service pyramid.v1.Consumer, and HTTP posts JSON, or CloudEvents
+                      with AtLeastOnce. Use a port that listens only on loopback, because anyone who
+                      reaches the handler can forge records.
                     enum:
                     - GRPC
                     - HTTP
@@ -495,6 +512,12 @@ spec:
               rule: "!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, s.name == self.onReject.parkTo.name && s.__namespace__ == self.onReject.parkTo.__namespace__)"
             - message: the number of streams times delivery.shards must be at most 1024
               rule: "!has(self.streams) || self.streams.size() * self.delivery.shards <= 1024"
+            - message: >-
+                delivery.guarantee AtLeastOnce needs delivery.mode Exclusive and
+                target.protocol HTTP
+              rule: >-
+                self.delivery.guarantee != 'AtLeastOnce' || (self.delivery.mode == 'Exclusive'
+                && self.target.protocol == 'HTTP')
           status:
             default:
               conditions:

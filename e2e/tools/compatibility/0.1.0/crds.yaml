@@ -766,6 +766,14 @@ pyramid.dev/v1 Stream:
         type: array
         x-kubernetes-list-map-keys: [type]
         x-kubernetes-list-type: map
+      erasure:
+        properties:
+          message: {type: string}
+          overdue: {type: boolean}
+          pendingRequests: {format: int64, type: integer}
+          unscannedRecords: {format: int64, type: integer}
+        required: [message, overdue, pendingRequests, unscannedRecords]
+        type: object
       firstOffset: {format: int64, type: integer}
       nextOffset: {format: int64, type: integer}
       observedGeneration: {format: int64, type: integer}
@@ -784,9 +792,15 @@ pyramid.dev/v1 Subscription:
       spec:
         properties:
           delivery:
-            default: {mode: Broadcast, pushTimeoutSeconds: 30, shards: 1}
+            default: {guarantee: ExactlyOnce, mode: Broadcast, pushTimeoutSeconds: 30, shards: 1}
             properties:
               archivedOnly: {type: boolean}
+              guarantee:
+                default: ExactlyOnce
+                enum: [ExactlyOnce, AtLeastOnce]
+                type: string
+                x-kubernetes-validations:
+                - {rule: self == oldSelf}
               maxPushBytes: {format: int32, maximum: 3145728, minimum: 1, type: integer}
               maxPushRecords: {format: int32, maximum: 1000000, minimum: 1, type: integer}
               mode:
@@ -936,6 +950,7 @@ pyramid.dev/v1 Subscription:
         - {rule: has(self.streams) || has(self.streamSelector)}
         - {rule: '!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, s.name == self.onReject.parkTo.name && s.__namespace__ == self.onReject.parkTo.__namespace__)'}
         - {rule: '!has(self.streams) || self.streams.size() * self.delivery.shards <= 1024'}
+        - {rule: self.delivery.guarantee != 'AtLeastOnce' || (self.delivery.mode == 'Exclusive' && self.target.protocol == 'HTTP')}
     required: [spec]
     type: object
   status:

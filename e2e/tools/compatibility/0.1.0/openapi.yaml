@@ -22,6 +22,12 @@ paths:
     post:
       operationId: append
       parameters:
+      - name: split
+        in: query
+        schema: {type: boolean}
+      - name: Content-Encoding
+        in: header
+        schema: {type: string}
       - name: If-Match
         in: header
         schema: {type: string}
@@ -256,6 +262,7 @@ components:
           type: array
           maxItems: 256
           items: {$ref: '#/components/schemas/Header'}
+        erased: {type: boolean}
     Header:
       type: object
       required: [name]
@@ -304,6 +311,7 @@ components:
         duplicate: {type: boolean}
         cursor_value:
           type: [string, 'null']
+        record_count: {type: integer, format: int64}
     Producer:
       type: object
       required: [producer, next_sequence, existed]
@@ -360,6 +368,7 @@ components:
         next_offset: {type: integer, format: int64}
         safe_offset: {type: integer, format: int64}
         expected_sequence: {type: integer, format: int64}
+        record_count: {type: integer, format: int64}
         wait_for: {$ref: '#/components/schemas/Position'}
         cursor_value:
           type: [string, 'null']
