@@ -2,18 +2,19 @@
 """Runs kafka-producer-perf-test against the port for Kafka producers, and against Kafka that syncs each batch.
 
 Both have the setup of `make bench`: three replicas, TLS and delayed syncs. The topic has one partition.
-A first run warms up the servers, and is not counted.
+A first run warms up the servers, and is not counted. If Kafka needs a longer one, the result says so.
 """
 
 import argparse
 import re
 import statistics
 import subprocess
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
 from comparison import PyramidWithPushers
-from peers import Kafka
+from peers import COMPILING_CORES_MAX, Kafka
 from systems import Tools, free_port
 
 TOPIC = "bench-0"
@@ -63,6 +64,8 @@ def measure(system, flags, options):
     report = run_tool(options, "ProducerPerformance", *flags, "--topic", TOPIC, "--throughput=-1", "--record-size", options.record_bytes,
                       "--num-records", options.records, "--command-property", "acks=all", *options.settings)
     total = re.search(rf"(?m)^{options.records} records sent, ([\d.]+) records/sec.* 99th", report)
+    if not total:
+        raise RuntimeError(f"not all {options.records} records were acknowledged:\n{report[-2000:]}")
     seconds = options.records / float(total[1]) + system.catch_up()
     return options.records / seconds, (system.processor_seconds() - before) / options.records * 1e6
 
@@ -81,9 +84,13 @@ def main():
     for name in options.systems:
         with SYSTEMS[name](tools, options) as (system, flags):
             measure(system, flags, options)
+            start, compiled = time.monotonic(), system.compiler_seconds()
             rates, costs = zip(*(measure(system, flags, options) for _ in range(options.runs)))
+            cores = 0 if compiled is None else (system.compiler_seconds() - compiled) / (time.monotonic() - start)
         print(f"{name}: {statistics.median(rates):,.0f} records/s ({min(rates):,.0f} to {max(rates):,.0f}), "
               f"{statistics.median(costs):.0f} µs of the servers' CPU per record", flush=True)
+        if cores >= COMPILING_CORES_MAX:
+            print(f"{name} was not warm: its JIT compilers used {cores:.2f} cores; raise --records", flush=True)
 
 
 if __name__ == "__main__":

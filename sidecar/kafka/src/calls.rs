@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::failure::{ErrorCode, Failure};
 use crate::port::Port;
 use crate::topics::{LISTED_TOPICS_MAX, LOOKUP_TIMEOUT, list_topics, look_up};
-use crate::wire::{PutField as _, Request};
+use crate::wire::{PutField as _, Request, STRING_BYTES_MAX};
 
 /// The id of the only broker, which is also the controller.
 const BROKER_ID: i32 = 0;
@@ -20,6 +20,12 @@ const PRODUCE_VERSION_MIN: i16 = 3;
 const API_VERSIONS_VERSION_MAX: i16 = 3;
 /// The value of `authorized_operations` that reports none.
 const OPERATIONS_OMITTED: i32 = i32::MIN;
+/// The offset of a batch whose records are not adjacent, or whose offsets are forgotten.
+pub(crate) const UNKNOWN_OFFSET: i64 = -1;
+/// librdkafka adds a record's index even to -1. From this value, every sum stays negative.
+const LIBRDKAFKA_UNKNOWN_OFFSET: i64 = -(1 << 31);
+/// librdkafka and its bindings have one of these in the name or version of their software.
+const LIBRDKAFKA_NAMES: [&str; 2] = ["rdkafka", "confluent-kafka-"];
 
 const NO_CONSUMERS: &str = "consumers are not supported by Pyramid; use a Subscription";
 const NO_TOPIC_CHANGES: &str = "topics cannot be created or deleted in Pyramid; declare a Stream";
@@ -92,6 +98,18 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// Reads the client's software from `ApiVersions`, and returns the offset of a batch from which
+    /// that software derives no false offsets.
+    pub(crate) async fn read_unknown_offset(&mut self) -> io::Result<i64> {
+        let mut software = vec![0; self.request.remaining_bytes().min(STRING_BYTES_MAX)];
+        self.request.fill(&mut software).await?;
+        let software = String::from_utf8_lossy(&software);
+        if LIBRDKAFKA_NAMES.iter().any(|it| software.contains(it)) {
+            return Ok(LIBRDKAFKA_UNKNOWN_OFFSET);
+        }
+        Ok(UNKNOWN_OFFSET)
+    }
+
     /// A client that is too new gets the list in version 0, and asks again.
     pub(crate) fn api_versions(&mut self) {
         let out = &mut self.response;

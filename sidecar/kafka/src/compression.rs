@@ -3,14 +3,20 @@
 //! That buffer is also the decoder's window, so nothing in the input chooses the size of an
 //! allocation. The batch's checksum has already covered the input.
 
-use std::io;
+use std::io::Write as _;
 
 use bytes::Buf as _;
-use flate2::bufread::MultiGzDecoder;
+use flate2::write::MultiGzDecoder;
+use tokio::task::yield_now;
 
 /// The start of snappy-java's framing. Other clients send a single raw block.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const LZ4_MAGIC: &[u8] = b"\x04\x22\x4d\x18";
+/// The input after which gzip lets other tasks run. Ten bits can make it rebuild its tables, so the
+/// size of the output does not limit its time.
+const GZIP_STEP_BYTES: usize = 4 << 10;
+/// The window, the tables and the buffer of gzip, and three header fields of up to 64 KiB.
+const GZIP_DECODER_BYTES: usize = 288 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Compression {
@@ -21,11 +27,20 @@ pub(crate) enum Compression {
 }
 
 impl Compression {
+    /// Returns the memory that a decoder holds besides its output while other tasks run.
+    pub(crate) fn decoder_bytes(self) -> usize {
+        if self == Self::Gzip {
+            GZIP_DECODER_BYTES
+        } else {
+            0
+        }
+    }
+
     /// Returns `None` if the input is malformed, or its content exceeds `bytes_max`.
-    pub(crate) fn decompress(self, input: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
+    pub(crate) async fn decompress(self, input: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
         let mut output = vec![0; bytes_max];
         let len = match self {
-            Self::Gzip => gzip(input, &mut output),
+            Self::Gzip => gzip(input, &mut output).await,
             Self::Snappy => snappy(input, &mut output),
             Self::Lz4 => lz4(input, &mut output),
             Self::Zstd => zstd::bulk::decompress_to_buffer(input, &mut output).ok(),
@@ -35,9 +50,15 @@ impl Compression {
     }
 }
 
-fn gzip(input: &[u8], mut output: &mut [u8]) -> Option<usize> {
-    let len = io::copy(&mut MultiGzDecoder::new(input), &mut output).ok()?;
-    usize::try_from(len).ok()
+async fn gzip(input: &[u8], output: &mut [u8]) -> Option<usize> {
+    let capacity = output.len();
+    let mut decoder = MultiGzDecoder::new(output);
+    for step in input.chunks(GZIP_STEP_BYTES) {
+        decoder.write_all(step).ok()?;
+        yield_now().await;
+    }
+    let unused = decoder.finish().ok()?;
+    Some(capacity - unused.len())
 }
 
 fn snappy(input: &[u8], output: &mut [u8]) -> Option<usize> {
@@ -92,14 +113,37 @@ fn lz4(input: &[u8], output: &mut [u8]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
     use std::io::Read as _;
+    use std::pin::pin;
 
     use bytes::BufMut as _;
 
     use super::*;
 
-    #[test]
-    fn content_must_be_complete_and_fit_the_buffer() {
+    #[tokio::test]
+    async fn gzip_of_empty_blocks_lets_other_tasks_run() {
+        let mut member = Vec::new();
+        flate2::read::GzEncoder::new(b"tea".as_slice(), flate2::Compression::fast())
+            .read_to_end(&mut member)
+            .unwrap();
+        let (header, rest) = member.split_at(10);
+        let empty_block = b"\0\0\0\xff\xff";
+        let blocks = empty_block.repeat(GZIP_STEP_BYTES);
+        let input = [header, blocks.as_slice(), rest].concat();
+        let mut decompress = pin!(Compression::Gzip.decompress(&input, 9));
+        let mut poll_count = 0;
+        let content = poll_fn(|context| {
+            poll_count += 1;
+            decompress.as_mut().poll(context)
+        })
+        .await;
+        assert_eq!(content.unwrap(), b"tea");
+        assert!(poll_count > empty_block.len());
+    }
+
+    #[tokio::test]
+    async fn content_must_be_complete_and_fit_the_buffer() {
         let half = b"tea and coffee, ".repeat(20);
         let content = half.repeat(2);
         let mut member = Vec::new();
@@ -139,9 +183,11 @@ mod tests {
             ),
         ] {
             let results = [
-                compression.decompress(&input, content.len()),
-                compression.decompress(&input, content.len() - 1),
-                compression.decompress(&input[..input.len() - 1], content.len()),
+                compression.decompress(&input, content.len()).await,
+                compression.decompress(&input, content.len() - 1).await,
+                compression
+                    .decompress(&input[..input.len() - 1], content.len())
+                    .await,
             ];
             assert_eq!(
                 results,

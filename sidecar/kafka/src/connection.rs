@@ -142,7 +142,10 @@ async fn read_request(
     let mut is_expected = true;
     match api {
         Api::Produce => is_expected = appender.produce(&mut call).await?,
-        Api::Versions => call.api_versions(),
+        Api::Versions => {
+            appender.unknown_offset = call.read_unknown_offset().await?;
+            call.api_versions();
+        }
         Api::Metadata => call.metadata().await?,
         Api::InitProducerId => call.init_producer_id().await?,
         Api::DescribeConfigs => call.describe_configs().await?,

@@ -36,8 +36,7 @@ fn fuzz_port(bytes: &[u8]) {
         clients.clone(),
         Arc::new(SeededEntropy::new(0)),
     ));
-    let runtime = Builder::new_current_thread().enable_time().build();
-    runtime.expect("a runtime must start").block_on(async {
+    block_on(async {
         let io = Box::new(join(Cursor::new(bytes.to_vec()), sink()));
         let connection = AcceptedConnection::new(io, Peer::default());
         let memory = port.memory.reserve_connection().await;
@@ -63,9 +62,9 @@ fn fuzz_batch(bytes: &[u8]) {
         return;
     };
     let records = match header.compression {
-        Some(compression) => compression
-            .decompress(records, 64 << 10)
-            .unwrap_or_default(),
+        Some(compression) => {
+            block_on(compression.decompress(records, 64 << 10)).unwrap_or_default()
+        }
         None => records.to_vec(),
     };
     let mut reader = header.reader(records.into());
@@ -81,6 +80,11 @@ fn fuzz_batch(bytes: &[u8]) {
             (size.record_count, size.len_bytes)
         );
     }
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let runtime = Builder::new_current_thread().enable_time().build();
+    runtime.expect("a runtime must start").block_on(future)
 }
 
 /// A pusher without streams.

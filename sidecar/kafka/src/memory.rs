@@ -76,9 +76,9 @@ impl Memory {
         StageReservation { stage, clients }
     }
 
-    /// Completes when a client that has stopped in the middle of a request must be disconnected.
-    pub(crate) async fn stalled(&self) {
-        sleep(STALL_TIMEOUT).await;
+    /// Completes when `delay` has passed, and others wait for memory that a request can hold.
+    pub(crate) async fn contended_after(&self, delay: Duration) {
+        sleep(delay).await;
         tokio::select! {
             biased;
             () = self.clients.contended() => {}

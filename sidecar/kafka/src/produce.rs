@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::task::yield_now;
 
 use crate::batch::{self, BatchHeader, BatchProducer, HEADER_BYTES, PartSize, RecordReader};
-use crate::calls::Call;
+use crate::calls::{Call, UNKNOWN_OFFSET};
 use crate::failure::{ErrorCode, Failure};
 use crate::memory::{EXHAUSTED, Memory, StageReservation};
 use crate::port::{Port, Route, stream_name};
@@ -44,6 +44,8 @@ pub(crate) struct Appender<'a> {
     /// The sessions, by Writer name.
     sessions: BTreeMap<Arc<str>, Arc<AppendSession>>,
     producers: BTreeMap<ProducerKey, CachedProducer>,
+    /// The offset that this client gets for a batch that has none.
+    pub(crate) unknown_offset: i64,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,6 +95,7 @@ impl<'a> Appender<'a> {
             steps,
             sessions: BTreeMap::new(),
             producers: BTreeMap::new(),
+            unknown_offset: UNKNOWN_OFFSET,
         }
     }
 
@@ -134,6 +137,7 @@ impl<'a> Appender<'a> {
                 let step = Step::EndBatch {
                     fields: take(out),
                     version: call.version,
+                    unknown_offset: self.unknown_offset,
                     topic: topic.clone(),
                     failure,
                 };
@@ -350,8 +354,9 @@ impl ValidBatch {
         let mut capacity = len;
         loop {
             capacity = (8 * capacity).clamp(DECOMPRESSED_BYTES_MIN, bytes_max);
-            let decompressed = memory.reserve_decompressed(capacity).await?;
-            if let Some(records) = compression.decompress(&received, capacity) {
+            let charged_bytes = capacity + compression.decoder_bytes();
+            let decompressed = memory.reserve_decompressed(charged_bytes).await?;
+            if let Some(records) = compression.decompress(&received, capacity).await {
                 drop((received, reservation));
                 return Self::validate(header, records.into(), decompressed).await;
             }

@@ -39,6 +39,7 @@ pub(crate) enum Step {
     EndBatch {
         fields: Vec<u8>,
         version: i16,
+        unknown_offset: i64,
         topic: String,
         /// The reason why the batch, or the rest of it, was not sent to the Writer.
         failure: Option<Failure>,
@@ -112,10 +113,11 @@ pub(crate) async fn run(
             Step::EndBatch {
                 fields,
                 version,
+                unknown_offset,
                 topic,
                 failure,
             } => {
-                let result = take(&mut outcome).finish(failure);
+                let result = take(&mut outcome).finish(failure, unknown_offset);
                 if let Err(failure) = &result {
                     port.log_failure(&topic, failure);
                     if failure.is_transient() {
@@ -180,9 +182,9 @@ impl BatchOutcome {
         }
     }
 
-    /// Returns the offset of the batch, or -1 if it has none. `unsent` is the reason why some of it
-    /// was not sent to the Writer.
-    fn finish(self, unsent: Option<Failure>) -> Result<i64, Failure> {
+    /// Returns the offset of the batch, or `unknown_offset` if it has none. `unsent` is the reason
+    /// why some of it was not sent to the Writer.
+    fn finish(self, unsent: Option<Failure>, unknown_offset: i64) -> Result<i64, Failure> {
         match self.failure.or(unsent) {
             Some(failure) if self.may_be_written => Err(Failure::new(
                 ErrorCode::RequestTimedOut,
@@ -195,7 +197,7 @@ impl BatchOutcome {
             None => Ok(self
                 .offsets
                 .and_then(|it| i64::try_from(it.start).ok())
-                .unwrap_or(-1)),
+                .unwrap_or(unknown_offset)),
         }
     }
 }
@@ -258,7 +260,7 @@ mod tests {
                 outcome.add_part(part.clone());
             }
             assert_eq!(
-                outcome.finish(None).map_err(|it| it.code),
+                outcome.finish(None, -1).map_err(|it| it.code),
                 expected,
                 "{parts:?}"
             );

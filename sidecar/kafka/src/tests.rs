@@ -11,6 +11,7 @@ use pyramid_client::fake_writer::{FakeWriter, refusal};
 use pyramid_protocol::pb::v1::{AppendRequest, Reason, Refusal};
 use pyramid_runtime::net::{self, PipeConnect};
 use pyramid_runtime::{Budget, Reservation, SeededEntropy};
+use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -23,7 +24,10 @@ use crate::produce::PRODUCERS_MAX;
 use crate::responder::WRITE_TIMEOUT;
 use crate::testing::{TestBatch, TestClient, produce_request, record, request};
 use crate::topics::LISTED_TOPICS_MAX;
-use crate::wire::{PutField as _, REQUEST_BYTES_MAX, REQUEST_ELEMENTS_MAX, STRING_BYTES_MAX};
+use crate::wire::{
+    COUNTED_WAIT_MAX, PROGRESS_BYTES_MIN, PutField as _, REQUEST_BYTES_MAX, REQUEST_ELEMENTS_MAX,
+    STRING_BYTES_MAX,
+};
 use crate::{Host, Port, Route, serve};
 
 struct TestHost {
@@ -357,6 +361,65 @@ async fn stalled_and_idle_clients_yield_their_memory() {
             Ok((0, 0))
         );
         assert_eq!(stalled.receive().await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn trickling_client_yields_its_memory() {
+    let large = produce_request(1, &[("a", &TestBatch::new(&[vec![0; 1 << 20]]))]);
+    // The fourth of these pauses without progress is a stall.
+    let pause = COUNTED_WAIT_MAX + STALL_TIMEOUT / 20;
+    for (step_bytes, is_served) in [
+        (200, false),
+        (PROGRESS_BYTES_MIN / 4, false),
+        (PROGRESS_BYTES_MIN / 2, true),
+    ] {
+        let port = TestPort::with_memory(4 << 20).await;
+        let mut slow = port.client().await;
+        let trickle = async {
+            for step in large.chunks(step_bytes) {
+                slow.0.write_all(step).await.ok()?;
+                sleep(pause).await;
+            }
+            slow.receive().await
+        };
+        let compete = async {
+            sleep(pause).await;
+            port.client()
+                .await
+                .produce("a", &TestBatch::of(&["1"]))
+                .await
+        };
+        let (response, result) = tokio::join!(trickle, compete);
+        assert_eq!(
+            (response.is_some(), result),
+            (is_served, (0, 0)),
+            "{step_bytes}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn librdkafka_cannot_count_up_from_an_unknown_offset() {
+    let large = TestBatch::new(&vec![record(None, Some("1"), &[]); 8_193]);
+    for (software, expected) in [
+        ("\0\x12apache-kafka-java\x024\0", -1),
+        ("\0\x0blibrdkafka\x022\0", i32::MIN),
+        ("\0\x13confluent-kafka-go\x022\0", i32::MIN),
+    ] {
+        let port = TestPort::start().await;
+        let mut client = port.client().await;
+        let mut other = port.client().await;
+        client.send(&request(18, 3, software.as_bytes())).await;
+        client.receive().await.unwrap();
+        // The other batch gets memory before the last of the three parts.
+        let all = port.host.appends.reserve(usize::MAX).await;
+        for sender in [&mut client, &mut other] {
+            sender.send(&produce_request(1, &[("a", &large)])).await;
+            sleep(STALL_TIMEOUT).await;
+        }
+        drop(all);
+        assert_eq!(client.receive_results().await, [(0, i64::from(expected))]);
     }
 }
 

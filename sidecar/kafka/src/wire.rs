@@ -4,15 +4,17 @@
 //! and charged. An error of the kind [`io::ErrorKind::Other`] is the port's reason for disconnecting.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::BufMut;
 use pyramid_runtime::Reservation;
 use pyramid_runtime::net::AcceptedConnection;
 use pyramid_runtime::text::truncate;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, ReadHalf};
+use tokio::time::Instant;
 
 use crate::failure::Failure;
-use crate::memory::Memory;
+use crate::memory::{Memory, STALL_TIMEOUT};
 
 /// The maximum size of a request, which is Kafka's default. The first four bytes of HTTP and TLS
 /// read as a larger size, so a web page cannot send a request.
@@ -23,6 +25,11 @@ pub(crate) const REQUEST_ELEMENTS_MAX: usize = 2048;
 pub(crate) const STRING_BYTES_MAX: usize = 400;
 /// The memory for the response to one element, which has at most a name and a message.
 const ELEMENT_BYTES: usize = 1 << 10;
+/// A request has stalled if it neither ends nor sends this many bytes while the port waits for
+/// [`STALL_TIMEOUT`] in total.
+pub(crate) const PROGRESS_BYTES_MIN: usize = 256 << 10;
+/// The most that one finished wait counts, because the pusher itself may have been short of CPU.
+pub(crate) const COUNTED_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The receiving half of a connection.
 pub(crate) type Input = BufReader<ReadHalf<AcceptedConnection>>;
@@ -34,6 +41,10 @@ pub(crate) struct Request<'a> {
     remaining_bytes: usize,
     element_count: usize,
     response_memory: Vec<Reservation>,
+    /// The bytes that were received since `waited` was reset.
+    progress_bytes: usize,
+    /// The time spent waiting for the client, and not for memory or the Writer.
+    waited: Duration,
 }
 
 impl<'a> Request<'a> {
@@ -45,6 +56,8 @@ impl<'a> Request<'a> {
             remaining_bytes: size_of::<u32>(),
             element_count: 0,
             response_memory: Vec::new(),
+            progress_bytes: 0,
+            waited: Duration::ZERO,
         };
         request.remaining_bytes = u32::from_be_bytes(request.fixed().await?) as usize;
         if request.remaining_bytes > REQUEST_BYTES_MAX {
@@ -96,17 +109,30 @@ impl<'a> Request<'a> {
 
     /// Returns the number of buffered bytes, which is at least one.
     async fn wait_for_data(&mut self) -> io::Result<usize> {
+        if !self.input.buffer().is_empty() {
+            return Ok(self.input.buffer().len());
+        }
         let memory = self.memory;
-        tokio::select! {
+        let stalls_in = STALL_TIMEOUT.saturating_sub(self.waited);
+        let started_at = Instant::now();
+        let len = tokio::select! {
             biased;
             buffered = self.input.fill_buf() => match buffered?.len() {
-                0 => Err(io::ErrorKind::UnexpectedEof.into()),
-                len => Ok(len),
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                len => len,
             },
-            () = memory.stalled() => {
-                Err(io::Error::other("the client stalled in a request while others needed its memory"))
+            () = memory.contended_after(stalls_in) => {
+                let reason = "the client stalled in a request while others needed its memory";
+                return Err(io::Error::other(reason));
             }
+        };
+        self.waited += started_at.elapsed().min(COUNTED_WAIT_MAX);
+        self.progress_bytes += len;
+        if self.progress_bytes >= PROGRESS_BYTES_MIN {
+            self.waited = Duration::ZERO;
+            self.progress_bytes = 0;
         }
+        Ok(len)
     }
 
     pub(crate) async fn fixed<const N: usize>(&mut self) -> io::Result<[u8; N]> {
