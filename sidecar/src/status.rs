@@ -57,6 +57,13 @@ pub(crate) struct PushStatus {
     pub(crate) parked_time_ms: u64,
 }
 
+/// The number of records that a shard has parked, and the time of the last one.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ParkedTotal {
+    pub(crate) records: u64,
+    pub(crate) time_ms: u64,
+}
+
 impl PushStatus {
     fn waits_for_position(&self) -> bool {
         let failed = self.failed_push.as_ref();

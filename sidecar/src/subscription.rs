@@ -33,8 +33,8 @@ use crate::metrics::Metrics;
 use crate::read::shared::SharedReads;
 use crate::read::stream::ReadContext;
 use crate::routes::{DeliveryRoute, Routes};
-use crate::status::StatusBoard;
 use crate::status::fault_log::FaultLog;
+use crate::status::{ParkedTotal, StatusBoard};
 use crate::subscribed_stream::SubscribedStream;
 use crate::subscription::attachment::AttachmentTask;
 
@@ -186,7 +186,9 @@ pub(crate) struct WorkerSet {
     shared: Arc<WorkerContext>,
     subscription: Arc<str>,
     running: BTreeMap<Cursor, RunningWorker>,
-    tasks: JoinSet<Cursor>,
+    tasks: JoinSet<(Cursor, ParkedTotal)>,
+    /// The worker that has exited since the last reconciliation. The Writer's total lags behind.
+    exited: Option<(Cursor, ParkedTotal)>,
 }
 
 struct RunningWorker {
@@ -209,6 +211,7 @@ impl WorkerSet {
             subscription,
             running: BTreeMap::new(),
             tasks: JoinSet::new(),
+            exited: None,
         }
     }
 
@@ -227,6 +230,7 @@ impl WorkerSet {
                     .assignment_applied(&self.subscription, assigned.number);
                 self.shared.board.mark_assigned(&self.subscription);
             }
+            self.exited = None;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -242,10 +246,14 @@ impl WorkerSet {
     }
 
     /// Removes an exited worker. If its stream was reassigned, the next reconciliation restarts it.
-    fn handle_exit(&mut self, ended: Result<Cursor, JoinError>) -> Result<(), Error> {
-        let cursor = ended.map_err(Error::Task)?;
+    fn handle_exit(
+        &mut self,
+        ended: Result<(Cursor, ParkedTotal), JoinError>,
+    ) -> Result<(), Error> {
+        let (cursor, parked) = ended.map_err(Error::Task)?;
         self.running.remove(&cursor);
         self.shared.board.remove(&self.key(&cursor));
+        self.exited = Some((cursor, parked));
         Ok(())
     }
 
@@ -326,8 +334,12 @@ impl WorkerSet {
         lease: Lease,
         stop: &CancellationToken,
     ) {
+        let replaced = self.exited.take_if(|(it, _)| *it == cursor);
+        let parked = replaced.map(|(_, total)| total).unwrap_or_default();
         self.shared.board.update(&self.key(&cursor), |status| {
             status.state = PushState::Asking;
+            status.parked_records = parked.records;
+            status.parked_time_ms = parked.time_ms;
         });
         let (lease, lease_rx) = watch::channel(lease);
         let stop = stop.child_token();
@@ -358,8 +370,8 @@ impl WorkerSet {
             },
         );
         self.tasks.spawn(async move {
-            worker.run().await;
-            cursor
+            let parked = worker.run(parked).await;
+            (cursor, parked)
         });
     }
 

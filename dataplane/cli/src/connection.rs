@@ -790,7 +790,11 @@ pub(crate) fn explain_refusal(
              with `pyramid stream grant {quoted} --append NAME --read NAME`"
         ),
         (AccessMethod::Direct, Reason::Denied) => {
-            anyhow!("{message}; grant the permission with `pyramid stream grant {quoted}`")
+            let flag = ["append", "read", "manage"]
+                .into_iter()
+                .find(|it| message.contains(&format!("lacks the {it} permission")))
+                .map_or_else(String::new, |it| format!(" --{it} NAME"));
+            anyhow!("{message}; grant the permission with `pyramid stream grant {quoted}{flag}`")
         }
         _ => anyhow!("{message}"),
     }

@@ -21,6 +21,7 @@ use super::settings::StreamSettings;
 use super::shard_group::{GroupClient, ShardGroup};
 use crate::application::adapter::{Adapter, IsActive};
 use crate::read::shared::ShardReader;
+use crate::status::ParkedTotal;
 use crate::subscribed_stream::SubscribedStream;
 
 /// The time that a shard gets to store its position when it stops.
@@ -95,9 +96,11 @@ impl StreamWorker {
         }
     }
 
-    /// Delivers until the worker is stopped, and then waits for any push in flight.
-    pub(crate) async fn run(mut self) {
+    /// Delivers until the worker is stopped, and then waits for any push in flight. Continues the
+    /// total of the worker that it replaces, and returns its own.
+    pub(crate) async fn run(mut self, parked: ParkedTotal) -> ParkedTotal {
         let delivery = &mut Delivery::new(self.key.clone(), &self.inputs());
+        delivery.set_parked_total(parked);
         while !self.stop.is_cancelled() {
             self.collect(delivery);
             if self
@@ -134,6 +137,7 @@ impl StreamWorker {
             delivery.report_stored(next);
         }
         self.publisher.publish(delivery);
+        delivery.parked_total()
     }
 
     /// Performs an action that was decided with these settings and this state of the lease. Returns
@@ -205,7 +209,16 @@ impl StreamWorker {
         }
         // Only a push in flight delays the stop.
         in_flight.as_ref()?;
-        let wait = self.shared.graceful_stop.final_push_timeout();
+        let graceful_stop = &self.shared.graceful_stop;
+        if settings.at_least_once.is_some() {
+            // After a replay, the next worker would repeat a request that is still open.
+            let exit = graceful_stop.stop_token();
+            let finishing = exit.run_until_cancelled(&mut operation);
+            if let Ok(Some(event)) = timeout(settings.push_timeout, finishing).await {
+                return event;
+            }
+        }
+        let wait = graceful_stop.final_push_timeout();
         timeout(wait, operation).await.ok()?
     }
 

@@ -368,7 +368,12 @@ async fn receive(
     mut upload: Upload,
     headers: &HeaderMap,
 ) -> Result<(Option<Records>, Reservation), Problem> {
-    let (bytes, reservation) = receive_body(&mut upload).await?;
+    let received = receive_body(&mut upload).await;
+    if let Err(error @ upload::Error::TooLarge) = &received {
+        let text = format!("{error} uncompressed; split it, {}", body::SPLIT_ADVICE);
+        return Err(Problem::too_large(text));
+    }
+    let (bytes, reservation) = received?;
     let records = body::parse(headers, bytes.clone())?;
     let len = records.as_ref().map_or(0, |records| records.bytes().len());
     if Upload::fits_records(&reservation, len) {

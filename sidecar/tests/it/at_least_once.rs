@@ -320,6 +320,42 @@ async fn rejected_records_are_parked_up_to_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn replay_waits_for_the_open_request() {
+    let test = Fixture::new(2, 1).await;
+    let writer = &test.writer;
+    writer.change_assignment("s", |it| it.push_timeout_ms = 30_000);
+    test.respond(Duration::from_secs(20), 200);
+    let _pusher = test.start().await;
+    test.wait_for_requests(1).await;
+    test.replay(0);
+    sleep(Duration::from_secs(19)).await;
+    test.assert_received([0]);
+    test.wait_for_stored(2).await;
+    test.assert_received([0, 0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_keeps_the_total_of_parked_records() {
+    let test = Fixture::new(1, 1).await;
+    let writer = &test.writer;
+    writer.create("p");
+    let parking = pb::Parking {
+        stream: "p".to_owned(),
+        max_in_a_row: 1,
+    };
+    writer.change_assignment("s", |it| it.parking = Some(parking));
+    test.respond(Duration::ZERO, 422);
+    let _pusher = test.start().await;
+    test.wait_for_stored(1).await;
+    test.respond(LONG_TIMEOUT, 200);
+    test.replay(0);
+    test.wait_for_requests(2).await;
+    sleep(Duration::from_secs(15)).await;
+    let report = wait_for_report(writer, "a", "a report", |_| true).await;
+    assert_eq!(report.parked_records, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn trim_and_recreation_halt_until_a_move() {
     let test = Fixture::new(2, 1).await;
     let writer = &test.writer;

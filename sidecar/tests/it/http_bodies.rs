@@ -83,6 +83,21 @@ async fn limit_applies_to_the_decompressed_body_or_line() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn refusal_names_the_missing_header_or_parameter() {
+    let (_writer, pusher) = start().await;
+    let small = gzip("1");
+    let large = gzip(&" ".repeat(MESSAGE_BYTES_MAX / 64)).repeat(65);
+    for (query, headers, body, advice) in [
+        ("", LINES, &small, "Content-Encoding: gzip"),
+        (SPLIT, LINES, &small, "Content-Encoding: gzip"),
+        ("", GZIP_LINES, &large, SPLIT),
+    ] {
+        let (_, it) = post(&pusher, query, headers, body).await;
+        assert!(it["detail"].as_str().unwrap().contains(advice), "{it}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn split_body_is_appended_whole_and_in_order() {
     let lines = numbered_lines(5_000);
     let text = lines.join("\n");

@@ -12,7 +12,7 @@ use crate::admin::{AdminConnection, PutOutcome, add_identities, update_request};
 use crate::backend::BackendArgs;
 use crate::connection::explain_missing;
 use crate::dev_dir::certificates::IdentityArg;
-use crate::output::Output;
+use crate::output::{Output, print_notice};
 
 /// The maximum number of attempts when updates conflict.
 const ATTEMPTS_MAX: usize = 16;
@@ -29,7 +29,7 @@ pub(super) struct PermissionArgs {
     #[arg(long, value_name = "IDENTITY")]
     read: Vec<IdentityArg>,
 
-    /// Identity with permission to seal and trim. Can be repeated.
+    /// Identity with permission to seal, trim and erase. Can be repeated.
     #[arg(long, value_name = "IDENTITY")]
     manage: Vec<IdentityArg>,
 }
@@ -158,27 +158,51 @@ async fn change_permissions(
     listed.check()?;
     let mut admin = backend.admin().await?;
     let listed = listed.resolve(&admin)?;
-    let (_, permissions) = update_stream(&mut admin, name, |_, permissions| {
+    let mut before = pb::StreamPermissions::default();
+    let (_, after) = update_stream(&mut admin, name, |_, permissions| {
+        before.clone_from(permissions);
         change(&mut permissions.appenders, &listed.appenders);
         change(&mut permissions.readers, &listed.readers);
         change(&mut permissions.managers, &listed.managers);
     })
     .await?;
-    print_permissions(name, &permissions, output)?;
-    check_revoked("append", &permissions.appenders, &listed.appenders)?;
-    check_revoked("read", &permissions.readers, &listed.readers)?;
-    check_revoked("manage", &permissions.managers, &listed.managers)
+    print_permissions(name, &after, output)?;
+    check_revoked(
+        "append",
+        &before.appenders,
+        &after.appenders,
+        &listed.appenders,
+    )?;
+    check_revoked("read", &before.readers, &after.readers, &listed.readers)?;
+    check_revoked(
+        "manage",
+        &before.managers,
+        &after.managers,
+        &listed.managers,
+    )
 }
 
-/// Fails if one of the `changed` identities is no longer in `list`, but a wildcard still covers it.
-fn check_revoked(permission: &str, list: &[String], changed: &[String]) -> anyhow::Result<()> {
-    let revoked = changed.iter().filter(|it| !list.contains(it));
-    for identity in revoked.filter_map(|it| it.parse::<SpiffeId>().ok()) {
-        if let Some(wildcard) = list.iter().find(|it| Grantee::covers(it, &identity)) {
+/// Fails if one of the `changed` identities is not in `after`, but a wildcard still covers it.
+/// One that had no grant gets only a warning, so that a script can repeat a revocation.
+fn check_revoked(
+    permission: &str,
+    before: &[String],
+    after: &[String],
+    changed: &[String],
+) -> anyhow::Result<()> {
+    for revoked in changed.iter().filter(|it| !after.contains(it)) {
+        if let Ok(identity) = revoked.parse::<SpiffeId>()
+            && let Some(wildcard) = after.iter().find(|it| Grantee::covers(it, &identity))
+        {
             bail!(
                 "{identity} can still {permission}, because of a wildcard; grant the permission to \
                  the identities that need it, and then revoke `--{permission} '{wildcard}'`"
             );
+        }
+        if !before.contains(revoked) {
+            print_notice(&format!(
+                "warning: {revoked} had no {permission} permission to revoke; check the name"
+            ));
         }
     }
     Ok(())
@@ -188,7 +212,7 @@ fn check_revoked(permission: &str, list: &[String], changed: &[String]) -> anyho
 pub(super) async fn update_stream(
     admin: &mut AdminConnection,
     name: &StreamName,
-    change: impl Fn(&mut pb::StreamSettings, &mut pb::StreamPermissions),
+    mut change: impl FnMut(&mut pb::StreamSettings, &mut pb::StreamPermissions),
 ) -> anyhow::Result<(pb::StreamSettings, pb::StreamPermissions)> {
     for _ in 0..ATTEMPTS_MAX {
         let pb::GetStreamConfigResponse {

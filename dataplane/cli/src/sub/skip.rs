@@ -524,9 +524,14 @@ pub(super) async fn skip(
         } else {
             "the records with other keys as usual".to_owned()
         };
+        let push = if target.subscription.at_least_once {
+            "no request"
+        } else {
+            "a push without records"
+        };
         format!(
-            "skipped {offsets} of stream {stream} in subscription {name}\nAn application gets a \
-             push without records there, and {rest}."
+            "skipped {offsets} of stream {stream} in subscription {name}\nAn application gets \
+             {push} there, and {rest}."
         )
     } else {
         format!(

@@ -261,9 +261,13 @@ fn grant_applies_immediately_to_one_permission() {
     let append = ["stream", "append", "orders", "coffee", "--tls", &reports];
     let error = dev.run(append).expect_failure(1);
     assert!(
-        error.contains("lacks the append permission") && error.contains("stream grant orders"),
+        error.contains("lacks the append permission")
+            && error.contains("stream grant orders --append NAME`"),
         "{error}"
     );
+    let mut erase = dev.command(["stream", "erase", "orders", "--offset=0", "--yes"]);
+    let error = run(erase.args(["--reason=test", "--tls", &reports])).expect_failure(1);
+    assert!(error.contains("grant orders --manage NAME`"), "{error}");
     dev.run(["stream", "grant", "orders", "--append", "reports"])
         .ok();
     dev.run(append).ok();
@@ -337,5 +341,8 @@ fn revocation_fails_while_a_wildcard_covers_the_identity() {
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(refused.stderr.contains("can still read"), "{refused:?}");
     change("revoke", "*").ok();
-    change("revoke", "web").ok();
+    let repeated = change("revoke", "web");
+    assert_eq!(repeated.code, Some(0), "{repeated:?}");
+    let warning = "sa/web had no read permission to revoke";
+    assert!(repeated.stderr.contains(warning), "{repeated:?}");
 }

@@ -511,8 +511,10 @@ impl<'a> SubscriptionLag<'a> {
         }
         let state = &self.snapshot.state;
         let stored = state.acknowledged(&self.subscription.name, stream.name.as_str(), shard)?;
+        // The position is unknown if the subscription was recreated with fewer shards.
+        let is_split = ShardCount::of_split_marker(stored).is_some();
         let stored = RememberedPosition {
-            accepted: Some(pb::Position::from(stored).into()),
+            accepted: (!is_split).then(|| pb::Position::from(stored).into()),
             ..Default::default()
         };
         reported

@@ -197,6 +197,30 @@ async fn shard_is_ahead_of_its_stored_position_only_while_held() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn positions_of_more_shards_are_reported_as_unknown() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    let put = |shards| pb::PutSubscription {
+        mode: pb::DeliveryMode::Exclusive.into(),
+        at_least_once: true,
+        shards,
+        ..subscription("s", 1, &["a"])
+    };
+    writer.put_subscription(put(4)).await.unwrap();
+    let start = writer.position("a", 0).await;
+    positions::store(&writer.calls, None, start).await.unwrap();
+    writer.delete_subscription("s").await;
+    let recreated = pb::PutSubscription {
+        object: subscription("other", 1, &["a"]).object,
+        ..put(2)
+    };
+    writer.put_subscription(recreated).await.unwrap();
+    let found = stats(&writer).await;
+    let accepted = found.streams[0].report.as_ref().unwrap().accepted;
+    assert_eq!((accepted, found.lag_records), (None, None));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn lag_grows_without_a_pusher_and_survives_a_restart() {
     let tasks = &[PositionRecorder, Shipper, Checkpointer];
     let (mut machine, mut writer) = Machine::with_stream_a(tasks, &[]).await;

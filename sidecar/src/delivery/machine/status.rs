@@ -11,7 +11,7 @@ use crate::delivery::halt_message::{failing_record_message, halt_message};
 use crate::delivery::settings::retry_hash;
 use crate::health::has_caught_up;
 use crate::read::buffer::{PushContent, ReadBuffer};
-use crate::status::{PushStatus, RetryCause};
+use crate::status::{ParkedTotal, PushStatus, RetryCause};
 
 /// What a delivery reports besides its phase. [`PushStatus`] describes the figures.
 #[derive(Default)]
@@ -23,8 +23,7 @@ pub(super) struct Progress {
     pub(super) push_records: u64,
     parked_in_a_row: u32,
     retry_hash: u32,
-    parked_records: u64,
-    parked_time_ms: u64,
+    parked: ParkedTotal,
 }
 
 /// What a delivery is doing while it is locating or delivering.
@@ -63,8 +62,8 @@ impl Delivery {
             push_records: progress.push_records,
             parked_in_a_row: progress.parked_in_a_row,
             retry_hash: progress.retry_hash,
-            parked_records: progress.parked_records,
-            parked_time_ms: progress.parked_time_ms,
+            parked_records: progress.parked.records,
+            parked_time_ms: progress.parked.time_ms,
         }
     }
 
@@ -217,9 +216,17 @@ impl Delivery {
     }
 
     pub(super) fn report_parked(&mut self, time_ms: u64) {
-        let progress = &mut self.progress;
-        let before = progress.parked_records.max(self.settings.parked_records);
-        progress.parked_records = before.saturating_add(1);
-        progress.parked_time_ms = time_ms;
+        let parked = &mut self.progress.parked;
+        let before = parked.records.max(self.settings.parked_records);
+        parked.records = before.saturating_add(1);
+        parked.time_ms = time_ms;
+    }
+
+    pub(crate) fn parked_total(&self) -> ParkedTotal {
+        self.progress.parked
+    }
+
+    pub(crate) fn set_parked_total(&mut self, total: ParkedTotal) {
+        self.progress.parked = total;
     }
 }

@@ -27,7 +27,10 @@ const CURL_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
 /// The number of attributes or headers above which they are not even parsed.
 const FIELDS_MAX: usize = 1_000;
 
-const SPLIT_ADVICE: &str = "or send lines with ?split=true";
+/// The first bytes of gzip, from RFC 1952.
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+
+pub(super) const SPLIT_ADVICE: &str = "or send lines with ?split=true";
 
 type ParsedRecord = Result<pb::Record, String>;
 
@@ -81,6 +84,9 @@ impl LineFormat {
 
     /// Parses `line`, which is a part of `body`.
     fn parse(self, body: &Bytes, line: &[u8]) -> ParsedRecord {
+        if line.starts_with(GZIP_MAGIC) {
+            return Err("found gzip instead of JSON; set Content-Encoding: gzip".to_owned());
+        }
         match self {
             Self::Value => {
                 serde_json::from_slice::<&RawValue>(line).map_err(|error| error.to_string())?;
