@@ -475,7 +475,9 @@ fn guarantee_is_declared_kept_and_immutable() {
     let apply = format!("{apply} --at-least-once");
     assert!(refused(&apply).contains("has the guarantee ExactlyOnce"));
     assert!(refused(&format!("{apply} --mode Broadcast")).contains("needs --mode Exclusive"));
-    assert!(refused("replay dev-orders --from-offset 0").contains("change-a-database.md"));
+    assert!(
+        refused("replay dev-orders --from-offset 0").contains("docs/guides/change-a-database.md")
+    );
 }
 
 #[test]
