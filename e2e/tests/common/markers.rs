@@ -131,9 +131,10 @@ impl MarkedStream {
             request.records.is_empty() == is_compressed,
             "the append has the wrong form"
         );
-        let session = AppendSession::new(self.client.clone(), append::Options::default());
+        // A session refuses all appends after a failed one, so each attempt needs a new one.
+        let session = || AppendSession::new(self.client.clone(), append::Options::default());
         let mut attempts = 0;
-        while let Err(refusal) = session.append(request.clone()).await.await
+        while let Err(refusal) = session().append(request.clone()).await.await
             && self.end().await? == end
         {
             attempts += 1;
