@@ -75,6 +75,8 @@ lint: tools docs $(PYTHON) ## check format, lints, compatibility, documentation,
 	e2e/bench/table.py --check
 	e2e/tools/canaries/canaries.py check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
+	@! grep -n 'uses: [^.]' .github/workflows/*.yml | grep -Ev '@[0-9a-f]{40} ' || \
+		{ echo "pin these actions to a commit, with its tag in a comment" >&2; exit 1; }
 	.tools/shellcheck .ci/run e2e/tools/*.sh e2e/tools/*/*.sh e2e/tools/cluster/kind-stand-ins/* docs/start/*.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check
@@ -279,7 +281,8 @@ FROM_BUILD = $(abspath $(TARGET))/upgrade-test/$(FROM_COMMIT)
 upgrade-test: ## upgrade from the revision FROM to the checkout under load, roll back, and upgrade again
 	$(if $(FROM),,$(error FROM is missing; name the revision to upgrade from, as in `make upgrade-test FROM=v0.1.0`))
 	$(if $(FROM_COMMIT),,$(error revision $(FROM) not found; check its name, or run `git fetch --tags`))
-	$(MAKE) cluster-tools
+	$(MAKE) cluster-tools $(PYTHON)
+	@ln -sfn $(PYTHON) .tools/python
 	$(CARGO) build --workspace --locked --bins --test cluster
 	e2e/tools/cluster/images.sh $(TARGET)/debug target/test-images
 	CARGO="$(CARGO)" e2e/tools/cluster/revision.sh $(FROM_COMMIT) $(TARGET) $(FROM_BUILD)

@@ -43,7 +43,7 @@ jobs:
           - {id: fuzz, command: make fuzz, minutes: 75}
           - {id: canaries, command: make canaries, minutes: 75}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
           persist-credentials: false
           fetch-depth: ${{ matrix.id == 'upgrade' && '0' || '1' }}
@@ -55,26 +55,26 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: rustup toolchain install
       # The suites have almost the same dependencies, so one job saves them for all.
-      - uses: Swatinem/rust-cache@v2
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
         with:
           shared-key: nightly
           save-if: ${{ matrix.id == 'ci' }}
           cache-on-failure: true
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         if: matrix.tools
         with:
           init-shell: none
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
         if: matrix.tools
         with:
           go-version: "1.26"
           # The programs that Go builds are cached with the other tools.
           cache: false
-      - uses: actions/setup-node@v6
+      - uses: actions/setup-node@249970729cb0ef3589644e2896645e5dc5ba9c38 # v6.5.0
         if: matrix.id == 'test' || matrix.id == 'stores'
         with:
           node-version: 24
-      - uses: actions/cache@v5
+      - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         if: matrix.tools
         with:
           path: .tools
@@ -83,7 +83,7 @@ jobs:
         if: matrix.id == 'test' || matrix.id == 'sim' || matrix.id == 'canaries'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends faketime
       - name: Install PostgreSQL
-        if: matrix.id == 'test' || matrix.id == 'torture' || matrix.id == 'cluster'
+        if: matrix.id == 'test' || matrix.id == 'torture' || matrix.id == 'cluster' || matrix.id == 'upgrade'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
       - name: Install kcat and PostgreSQL
         if: matrix.id == 'kafka'
@@ -116,7 +116,7 @@ jobs:
         run: sudo chown --recursive "$USER" "$GITHUB_WORKSPACE" "$HOME/.cargo"
       - name: Keep the logs and crashing inputs
         if: failure() && (matrix.id == 'fuzz' || matrix.id == 'canaries')
-        uses: actions/upload-artifact@v6
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: ${{ matrix.id }}
           path: target/${{ matrix.id }}
@@ -127,11 +127,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
           persist-credentials: false
       - run: rustup toolchain install
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           init-shell: none
       - run: make audit

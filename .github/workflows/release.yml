@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
           persist-credentials: false
       - run: make release-check TAG="$GITHUB_REF_NAME"
@@ -46,8 +46,14 @@ jobs:
       matrix:
         system: [linux, macos]
         arch: [amd64, arm64]
+    # Each job of the matrix sets one of these.
+    outputs:
+      linux-amd64: ${{ steps.artifact.outputs.linux-amd64 }}
+      linux-arm64: ${{ steps.artifact.outputs.linux-arm64 }}
+      macos-amd64: ${{ steps.artifact.outputs.macos-amd64 }}
+      macos-arm64: ${{ steps.artifact.outputs.macos-arm64 }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
           persist-credentials: false
       - run: rustup toolchain install
@@ -55,12 +61,15 @@ jobs:
         if: matrix.system == 'linux'
         run: sudo apt-get update && sudo apt-get install --yes buildah musl-tools
       - run: make release-${{ matrix.system }} ARCH=${{ matrix.arch }}
-      - uses: actions/upload-artifact@v6
+      - id: upload
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: release-${{ matrix.system }}-${{ matrix.arch }}
           path: target/publish
           if-no-files-found: error
           retention-days: 7
+      - id: artifact
+        run: echo "${{ matrix.system }}-${{ matrix.arch }}=${{ steps.upload.outputs.artifact-id }}" >>"$GITHUB_OUTPUT"
 
   publish:
     name: make release-files release-push
@@ -68,18 +77,21 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
-      contents: write
+      contents: read
       packages: write
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:
-          pattern: release-*
+          # The suites run third-party code, which could upload an artifact under any name.
+          artifact-ids: >-
+            ${{ needs.build.outputs.linux-amd64 }}, ${{ needs.build.outputs.linux-arm64 }},
+            ${{ needs.build.outputs.macos-amd64 }}, ${{ needs.build.outputs.macos-arm64 }}
           path: target/publish
           merge-multiple: true
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           init-shell: none
       - run: sudo apt-get update && sudo apt-get install --yes buildah
@@ -94,10 +106,50 @@ jobs:
           buildah login --username "$USERNAME" --password-stdin "${REGISTRY%%/*}" <<<"$PASSWORD"
           .tools/helm registry login --username "$USERNAME" --password-stdin "${REGISTRY%%/*}" <<<"$PASSWORD"
       - run: make release-push
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: files
+          path: target/publish/files
+          if-no-files-found: error
+          retention-days: 7
+
+  # Only this job can sign. It runs nothing from the checkout or from a third party.
+  sign:
+    name: Sign and create the release
+    needs: publish
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      attestations: write
+      contents: write
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
+        with:
+          name: files
+          path: files
+      - name: List the files, the images and the chart
+        working-directory: files
+        run: |
+          sha256sum --check SHA256SUMS
+          sha256sum -- * >../subjects
+          cat DIGESTS >>../subjects
+      - id: attest
+        uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        with:
+          subject-checksums: subjects
+      - name: Verify the signature
+        env:
+          BUNDLE: ${{ steps.attest.outputs.bundle-path }}
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          cp "$BUNDLE" files/provenance.sigstore.json
+          gh attestation verify files/DIGESTS --bundle files/provenance.sigstore.json --repo "$GITHUB_REPOSITORY" \
+            --signer-workflow "$GITHUB_REPOSITORY/.github/workflows/release.yml" --source-ref "$GITHUB_REF"
       - name: Create the GitHub release
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          gh release create "$GITHUB_REF_NAME" target/publish/files/* --verify-tag \
+          gh release create "$GITHUB_REF_NAME" files/* --repo "$GITHUB_REPOSITORY" --verify-tag \
             --prerelease=${{ contains(github.ref_name, '-') }} \
             --notes "The chart is \`oci://$REGISTRY/charts/pyramid\`. See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/reference/changelog.md)."

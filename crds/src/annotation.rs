@@ -30,9 +30,9 @@ pub const IS_DEFAULT_WRITER: &str = "pyramid.dev/is-default-writer";
 /// Writer annotation that lists namespace UIDs, separated by commas or spaces. Streams in these
 /// namespaces may adopt the records of a deleted namespace with the same name.
 pub const APPROVED_NAMESPACES: &str = "pyramid.dev/approved-namespaces";
-/// Writer annotation that lists stream ids, separated by commas or spaces. Their records are purged
+/// Writer annotation that lists stream ids, separated by commas or spaces. Their records are erased
 /// if the Streams that declared them no longer exist.
-pub const PURGE_STREAMS: &str = "pyramid.dev/purge-streams";
+pub const ERASE_STREAMS: &str = "pyramid.dev/erase-streams";
 /// Writer annotation that approves a recovery from the bucket, which abandons the volumes and what is
 /// not archived. The value is `status.outage.token`, so it works once. [`ALLOW_LOSS`],
 /// [`FROM_CHUNKS`], [`TAKE_OVER`], [`DRAIN_TOKEN`] and [`EPOCH`] may follow it, each after a comma. So

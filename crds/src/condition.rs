@@ -55,6 +55,8 @@ pub mod types {
 }
 
 /// Condition reasons. Each description starts with the conditions that use the reason.
+///
+/// Causes with the same remedy share a reason, and the message names the cause.
 pub mod reasons {
     /// Any condition: the operator has not reconciled the object, or the Writer has not responded
     /// yet.
@@ -65,15 +67,13 @@ pub mod reasons {
     pub const ADMIN_UNREACHABLE: &str = "AdminUnreachable";
     /// `Programmed`: the Writer refused the declaration for the reason given in the message.
     pub const REFUSED_BY_WRITER: &str = "RefusedByWriter";
-    /// `Paused`, `Progressing`: the Writer has the annotation `pyramid.dev/paused`.
-    pub const RECONCILIATION_PAUSED: &str = "ReconciliationPaused";
+    /// Any condition: it is `True`, and there is nothing to add to its type.
+    pub const AS_EXPECTED: &str = "AsExpected";
 
     /// `Ready`: the object is ready.
     pub const READY: &str = "Ready";
     /// `Ready`: the ConfigMap `pyramid-bootstrap` has no space for the Stream or Subscription.
     pub const CONFIG_MAP_FULL: &str = "ConfigMapFull";
-    /// `Ready`: the Writer's cluster is being bootstrapped.
-    pub const BOOTSTRAPPING: &str = "Bootstrapping";
     /// `Ready`: the Writer has no leader.
     pub const NO_LEADER: &str = "NoLeader";
     /// `Ready`: the Writer's namespace is not listed in the chart value `writerNamespaces`.
@@ -86,12 +86,8 @@ pub mod reasons {
     pub const PREFIX_IN_USE: &str = "PrefixInUse";
     /// `Drained`: appends are being stopped, or the last ones are being archived.
     pub const DRAINING: &str = "Draining";
-    /// `Drained`: all acknowledged appends are archived.
-    pub const ARCHIVED: &str = "Archived";
-    /// `Drained`: the Writer knows of lost records. `Delivering`: the next record is one of them.
+    /// `Drained`: the Writer knows of lost records.
     pub const RECORDS_LOST: &str = "RecordsLost";
-    /// `Ready`: the Writer is adopting the volumes of a previous Writer with the same name.
-    pub const ADOPTING_VOLUMES: &str = "AdoptingVolumes";
     /// `Ready`, `Stalled`: a majority of the Writer's replicas is lost or has been down for long.
     pub const QUORUM_LOST: &str = "QuorumLost";
     /// `Ready`: the Writer's leader reports that it stores no appends.
@@ -108,8 +104,6 @@ pub mod reasons {
     pub const RESTART_UNSAFE: &str = "RestartUnsafe";
     /// `Stalled`: `encryption` was changed to a Secret that lacks a key of the Writer.
     pub const KEY_MISMATCH: &str = "KeyMismatch";
-    /// `KeyBackedUp`: the user has confirmed the backup of every key.
-    pub const BACKUP_CONFIRMED: &str = "BackupConfirmed";
     /// `KeyBackedUp`: the user has not confirmed the backup of a key.
     pub const BACKUP_UNCONFIRMED: &str = "BackupUnconfirmed";
     /// `Ready`, `ObjectStoreReady`: a Secret or ConfigMap that the spec references is missing.
@@ -119,12 +113,10 @@ pub mod reasons {
     pub const STABLE: &str = "Stable";
     /// `Progressing`: a serving Pod is being replaced with the latest template.
     pub const ROLLING_UPDATE: &str = "RollingUpdate";
-    /// `Progressing`: replicas are starting.
+    /// `Ready`, `Progressing`: replicas are starting, on new, existing or adopted volumes.
     pub const STARTING: &str = "Starting";
-    /// `Progressing`: replicas are being added, removed or replaced.
-    pub const CHANGING_MEMBERS: &str = "ChangingMembers";
-    /// `Progressing`: the volumes are being expanded.
-    pub const EXPANDING_VOLUMES: &str = "ExpandingVolumes";
+    /// `Progressing`: replicas are being added, removed or replaced, or their volumes expanded.
+    pub const RECONFIGURING: &str = "Reconfiguring";
     /// `Progressing`: the Writer is waiting for user action.
     pub const STALLED: &str = "Stalled";
 
@@ -132,25 +124,17 @@ pub mod reasons {
     pub const REPLICAS_HEALTHY: &str = "ReplicasHealthy";
     /// `Degraded`: the message names the replicas that are missing or not healthy.
     pub const REPLICAS_UNHEALTHY: &str = "ReplicasUnhealthy";
-    /// `ReplicasSpread`: the Writer survives the loss of any node.
-    pub const SPREAD: &str = "Spread";
-    /// `ReplicasSpread`: one node runs a majority of the replicas.
-    pub const SHARED_NODE: &str = "SharedNode";
-    /// `ReplicasSpread`: one zone runs a majority of the replicas, although there are more zones.
-    pub const SHARED_ZONE: &str = "SharedZone";
+    /// `ReplicasSpread`: one node, or one of several zones, runs a majority of the replicas.
+    pub const MAJORITY_COLOCATED: &str = "MajorityColocated";
     /// `NearPodLimit`: a namespace has reached 75% of its share. New Pods are refused at 90%.
     pub const SHARE_FILLING: &str = "ShareFilling";
 
-    /// `StorageReady`: all volume claims are bound.
-    pub const VOLUMES_BOUND: &str = "VolumesBound";
     /// `StorageReady`: a volume claim is not bound yet.
     pub const VOLUMES_PENDING: &str = "VolumesPending";
     /// `StorageReady`: the `StorageClass` does not allow volume expansion.
     pub const EXPANSION_UNSUPPORTED: &str = "ExpansionUnsupported";
-    /// `StorageReady`: the only replica started with an empty volume.
-    pub const VOLUME_LOST: &str = "VolumeLost";
-    /// `StorageReady`: a replica exits because its volume is damaged.
-    pub const VOLUME_DAMAGED: &str = "VolumeDamaged";
+    /// `StorageReady`: a replica's volume is damaged, or that of the only replica is empty.
+    pub const VOLUME_UNUSABLE: &str = "VolumeUnusable";
     /// `StorageReady`: a replica cannot run, because the node with its volume is unavailable.
     pub const VOLUME_STRANDED: &str = "VolumeStranded";
     /// `StorageReady`: a volume is to be replaced, and its data may last only as long as its Pod.
@@ -158,33 +142,24 @@ pub mod reasons {
     /// `StorageReady`: a volume holds another cluster's data.
     pub const FOREIGN_VOLUME: &str = "ForeignVolume";
 
-    /// `ObjectStoreReady`: the leader reports no failed upload.
-    pub const UPLOADING: &str = "Uploading";
     /// `ObjectStoreReady`: the credentials Secret or one of its keys is missing.
     pub const CREDENTIALS_MISSING: &str = "CredentialsMissing";
     /// `ObjectStoreReady`: the object store is unreachable or rejects requests.
     pub const UPLOADS_FAILING: &str = "UploadsFailing";
 
-    /// `Accepted`: the Writer allows the Stream.
-    pub const ACCEPTED: &str = "Accepted";
     /// `Accepted`: the Stream has no `writerRef`, and no default Writer exists.
     pub const NO_DEFAULT_WRITER: &str = "NoDefaultWriter";
     /// `Accepted`: the referenced Writer does not exist.
     pub const WRITER_NOT_FOUND: &str = "WriterNotFound";
     /// `Accepted`: the Writer's `allowedStreams` excludes the Stream's namespace.
     pub const NOT_ALLOWED_BY_WRITER: &str = "NotAllowedByWriter";
-    /// `Accepted`: the Writer holds records of a deleted namespace with the same name, and its
-    /// owner has not approved their adoption.
-    pub const NAMESPACE_RECREATED: &str = "NamespaceRecreated";
-    /// `Accepted`: the Writer has rebuilt a stream with this name from its chunks, and its owner has
-    /// not approved its adoption.
-    pub const OWNER_UNKNOWN: &str = "OwnerUnknown";
+    /// `Accepted`: the Writer holds records with this name from a deleted or unknown namespace, and
+    /// its owner has not approved their adoption.
+    pub const NAMESPACE_NOT_APPROVED: &str = "NamespaceNotApproved";
     /// `Accepted`: a previous Stream with this name has left its records in a Writer that the Stream
     /// does not reference, and to which the operator cannot bind it.
     pub const RECORDS_ON_OTHER_WRITER: &str = "RecordsOnOtherWriter";
 
-    /// `Programmed`: the Writer has the current declaration.
-    pub const PROGRAMMED: &str = "Programmed";
     /// `Programmed`: the Stream has adopted the records of a previous Stream with the same name.
     pub const REATTACHED: &str = "Reattached";
     /// `Programmed`: the Writer no longer has the stream in the Stream's `status.streamID`.
@@ -198,28 +173,19 @@ pub mod reasons {
     /// `Progressing`, `Deleting`: the Writer's replicas and volumes, or the Stream's records, are
     /// being deleted.
     pub const DELETING: &str = "Deleting";
-    /// `Deleting`: the Stream cannot be purged because its Writer is unreachable.
-    pub const WRITER_UNREACHABLE: &str = "WriterUnreachable";
     /// `Deleting`: Streams are still bound to the Writer.
     pub const STREAMS_BOUND: &str = "StreamsBound";
 
-    /// `ResolvedRefs`, `ParkingReady`: all Streams are resolved.
-    pub const RESOLVED_REFS: &str = "ResolvedRefs";
     /// `ResolvedRefs`: a referenced Stream of the Subscription's namespace does not exist.
     pub const STREAM_NOT_FOUND: &str = "StreamNotFound";
     /// `ResolvedRefs`: a Stream does not let all of the Subscription's service accounts read, or is
     /// in another namespace and does not exist.
     pub const REF_NOT_PERMITTED: &str = "RefNotPermitted";
-    /// `ResolvedRefs`: the Streams are bound to more than one Writer.
-    pub const MULTIPLE_WRITERS: &str = "MultipleWriters";
 
-    /// `ParkingReady`: the Stream in `onReject.parkTo` does not exist.
-    pub const PARKING_TARGET_NOT_FOUND: &str = "ParkingTargetNotFound";
-    /// `ParkingReady`: that Stream is a source, or is in another namespace or Writer than a source.
+    /// `ParkingReady`: the Stream in `onReject.parkTo` is missing, is a source, or is in another
+    /// namespace or Writer than a source.
     pub const PARKING_TARGET_INVALID: &str = "ParkingTargetInvalid";
 
-    /// `CaughtUp`: the application has accepted all records, except those of the last seconds.
-    pub const CAUGHT_UP: &str = "CaughtUp";
     /// `CaughtUp`: the application has not accepted older records.
     pub const LAGGING: &str = "Lagging";
     /// `Delivering`, `CaughtUp`: a Stream has no current position from a pusher.
@@ -229,35 +195,15 @@ pub mod reasons {
     pub const DELIVERING: &str = "Delivering";
     /// `Delivering`: pushers are connected, and there are no new records.
     pub const IDLE: &str = "Idle";
-    /// `Delivering`: `spec.state` is `Paused`.
+    /// `Delivering`: `spec.state` is `Paused`. `Paused`, `Progressing`: the Writer has the annotation
+    /// `pyramid.dev/paused`.
     pub const PAUSED: &str = "Paused";
     /// `Delivering`: no pusher is connected.
     pub const NO_PUSHERS: &str = "NoPushers";
     /// `Delivering`: a push or a read has failed, and the pusher is retrying it.
     pub const RETRYING: &str = "Retrying";
-    /// `Delivering`: the application's position refers to a Stream that has been recreated.
-    pub const STREAM_RECREATED: &str = "StreamRecreated";
-    /// `Delivering`: the application has applied records that were lost in a recovery, or its
-    /// position is from another history.
-    pub const EPOCH_CHANGED: &str = "EpochChanged";
-    /// `Delivering`: the next record has been trimmed.
-    pub const TRIMMED: &str = "Trimmed";
-    /// `Delivering`: the application's offset is beyond the end of the Stream.
-    pub const AHEAD_OF_STREAM: &str = "AheadOfStream";
-    /// `Delivering`: the application rejected a record.
-    pub const REJECTED: &str = "Rejected";
-    /// `Delivering`: the application's handler or its positions do not fit the number of shards.
-    pub const SHARD_MISMATCH: &str = "ShardMismatch";
-    /// `Delivering`, `Ready`: delivery of a stream is halted until the user intervenes.
-    pub const HALTS: [&str; 7] = [
-        STREAM_RECREATED,
-        EPOCH_CHANGED,
-        TRIMMED,
-        AHEAD_OF_STREAM,
-        RECORDS_LOST,
-        REJECTED,
-        SHARD_MISMATCH,
-    ];
+    /// `Delivering`, `CaughtUp`, `Ready`: delivery of a stream is halted until the user intervenes.
+    pub const HALTED: &str = "Halted";
 }
 
 /// The `status` field of a condition.

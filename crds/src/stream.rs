@@ -135,7 +135,7 @@ pub struct StreamSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Retention>,
     /// Determines what happens to the records when the Stream is deleted. Retain keeps them and
-    /// closes the stream for appends; a new Stream with the same name adopts them. Delete purges
+    /// closes the stream for appends; a new Stream with the same name adopts them. Delete erases
     /// them from the Writer and the bucket after the recovery window.
     #[serde(default)]
     pub deletion_policy: DeletionPolicy,
@@ -239,7 +239,7 @@ pub struct StreamStatus {
     /// is over a minute late.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_point_time: Option<Time>,
-    /// The progress of the erasures that are under way. It can lag, so only "pyramid stream
+    /// The state of the erasures that are under way. It can lag, so only "pyramid stream
     /// erasures" proves that one is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub erasure: Option<ErasureStatus>,
@@ -257,10 +257,6 @@ pub struct StreamStatus {
 #[derive(JsonSchema, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 #[serde(rename_all = "camelCase")]
 pub struct ErasureStatus {
-    /// The number of requests that are not complete. It can be 0 while repaired chunks are scanned.
-    pub pending_requests: i64,
-    /// The number of records that the current pass has yet to scan, or else the next one.
-    pub unscanned_records: i64,
     /// What the erasure does or waits for, and what to do about it.
     pub message: String,
     /// Whether the erasure has taken longer than the documented bound.

@@ -191,7 +191,7 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
 pub struct WriterSpec {
     /// The number of replicas that store the log: 1, 3 or 5. With 3, appends continue while one
     /// replica is down, and with 5 while two are. It can be changed while the Writer serves.
-    #[serde(default = "one_replica")]
+    #[serde(default = "default_replicas")]
     #[x_kube(validation = Rule::new("self in [1, 3, 5]").message("replicas must be 1, 3 or 5"))]
     pub replicas: i32,
     /// The container image of the Writer. Defaults to the image that matches the operator's
@@ -236,8 +236,8 @@ pub struct WriterSpec {
     pub resources: Option<Resources>,
 }
 
-fn one_replica() -> i32 {
-    1
+fn default_replicas() -> i32 {
+    3
 }
 
 /// Volume settings.
@@ -714,8 +714,6 @@ pub struct RecoverySummary {
 pub struct RecoveredStream {
     /// The name of the stream, as "NAMESPACE/NAME", or "*" for a loss that concerns all streams.
     pub name: String,
-    /// The offset of the oldest recovered record.
-    pub first_offset: i64,
     /// The offset after the newest recovered record.
     pub next_offset: i64,
     /// The time of the newest recovered record. Later records were not archived and are lost.

@@ -228,9 +228,9 @@ class PyramidWithPushers(Contestant, Pyramid):
     def program(self):
         self.environment, self.pushers, self.wal_peak_mib = {}, [], 0
         self.cli("certificate", "init", "--ca-dir=pki")
-        issued = self.cli("certificate", "issue", "--ca-dir=pki", "--replica", "--host=127.0.0.1", "--out=replica-tls")
+        issued = self.cli("certificate", "issue", "--ca-dir=pki", "--replica=127.0.0.1", "--out-dir=replica-tls")
         self.identity = re.search(r"spiffe://[^/]+", issued)[0] + "/ns/shop/sa/app"
-        self.cli("certificate", "issue", "--ca-dir=pki", f"--identity={self.identity}", "--out=pod-tls")
+        self.cli("certificate", "issue", "--ca-dir=pki", f"--identity={self.identity}", "--out-dir=pod-tls")
         command = self.on_volume(self.tools.pyramid.with_name("pyramid-writer"), "--data-dir=data", "--kek-file=../pki/kek",
                                  "--tls=../replica-tls", *self.options, *self.start_s3())
         self.ports = {flag: [f"127.0.0.1:{free_port()}" for _ in range(self.replicas)]

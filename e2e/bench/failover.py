@@ -18,7 +18,7 @@ from pathlib import Path
 from systems import WORKLOAD_TIMEOUT, PyramidReplicated, Tools
 
 # Four producers append 10 records of 1 KiB at a time, as fast as they are acknowledged.
-LOAD = ("append", "--idempotent", "--producers", 4, "--records", 10, "--in-flight", 1)
+LOAD = ("append", "--idempotent", "--clients", 4, "--records", 10, "--in-flight", 1)
 # A load counts as running once it has committed this many log entries.
 WARM_UP_ENTRIES = 20
 POLL_SECONDS = 0.05

@@ -124,9 +124,9 @@ class ManyPods(System):
         self.began, self.environment = time.monotonic(), dict(os.environ)
         self.figures, self.marker, self.running, self.failed_replica = {}, 0, 0, None
         self.cli("certificate", "init", "--ca-dir=pki")
-        issued = self.cli("certificate", "issue", "--ca-dir=pki", "--replica", "--host=127.0.0.1", "--out=replica-tls")
+        issued = self.cli("certificate", "issue", "--ca-dir=pki", "--replica=127.0.0.1", "--out-dir=replica-tls")
         self.identity = re.search(r"spiffe://[^/]+", issued)[0] + "/ns/shop/sa/app"
-        self.cli("certificate", "issue", "--ca-dir=pki", f"--identity={self.identity}", "--out=pod-tls")
+        self.cli("certificate", "issue", "--ca-dir=pki", f"--identity={self.identity}", "--out-dir=pod-tls")
         replicas = []
         for number in range(self.replicas):
             cgroup = self.cleanup.enter_context(MemoryCgroup(f"pyramid-{os.getpid()}-{number}", self.memory_mib * MIB))

@@ -70,7 +70,7 @@ class Row:
 
 
 def append(system, *flags, producers=1, records=1, in_flight=1, **shape):
-    report = system.append(*flags, producers=producers, records=records, record_bytes=RECORD_BYTES,
+    report = system.append(*flags, clients=producers, records=records, record_bytes=RECORD_BYTES,
                            in_flight=in_flight, **shape)
     if report.get("refusals"):
         print(f"warning: appends were refused: {report['refusals']}", file=sys.stderr)

@@ -64,7 +64,7 @@ def disk_bandwidth(directory):
 def describe_machine(tools):
     """Returns the CPU model, the number of usable cores, and the speed of the disk with and without the delay."""
     def sync_ms(*prefix):
-        command = [*prefix, tools.pyramid, "bench", "machine", "--output=json", "--dir", tools.scratch]
+        command = [*prefix, tools.pyramid, "bench", "machine", "--output=json", tools.scratch]
         report = subprocess.run(command, cwd=tools.scratch, check=True, stdout=subprocess.PIPE).stdout
         return json.loads(report)["synced_write_ms"]["p50"]
     model = re.search(r"(?m)^model name\s*: (.+)", Path("/proc/cpuinfo").read_text())

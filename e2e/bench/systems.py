@@ -211,7 +211,7 @@ class Pyramid(System):
         if not tls.exists():
             shutil.copytree(data / "tls/operator", tls / "operator")
             identity = f"spiffe://{(data / 'trust-domain').read_text().strip()}/ns/second/sa/bench"
-            command = [self.tools.pyramid, "certificate", "issue", f"--identity={identity}", f"--out={tls / 'user'}"]
+            command = [self.tools.pyramid, "certificate", "issue", f"--identity={identity}", f"--out-dir={tls / 'user'}"]
             subprocess.run(command, cwd=self.directory, stdout=subprocess.DEVNULL, check=True)
         return f"--tls={tls}"
 

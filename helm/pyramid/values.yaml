@@ -11,13 +11,15 @@
 # Labels added to all objects of the chart.
 commonLabels: {}
 
-# The location of all images.
+# Settings for all images.
 image:
   # The registry and path that hold pyramid-operator, pyramid-writer, pyramid-pusher and pyramid,
   # such as "registry.example.com/pyramid". A chart that `make release` pushed defaults to its own
   # registry.
   # "localhost" only works on nodes that have the images preloaded.
   registry: localhost
+  # The pull policy of all images.
+  pullPolicy: IfNotPresent
 
 # Pull Secrets for the operator and Writer images, for example `[{name: registry}]`.
 imagePullSecrets: []
@@ -30,8 +32,6 @@ writer:
     tag: ""
     # The digest of the Writer image. Takes precedence over the tag.
     digest: ""
-    # The pull policy of the Writer image.
-    pullPolicy: IfNotPresent
   # The security context of Writer Pods. "runAsNonRoot" and "seccompProfile" are always set. On
   # OpenShift, which assigns the group itself, the default fsGroup is left out. Changing this restarts
   # Writers. Settings that violate the restricted Pod Security Standard are rejected.
@@ -53,8 +53,6 @@ pusher:
     tag: ""
     # The digest of the pusher image. Takes precedence over the tag.
     digest: ""
-    # The pull policy of the pusher image.
-    pullPolicy: IfNotPresent
   # Pull Secrets added to each injected Pod. They must exist in the Pod's namespace.
   imagePullSecrets: []
   # A log level, or a filter such as "pyramid_pusher=debug,warn".
@@ -78,8 +76,6 @@ operator:
     tag: ""
     # The digest of the operator image, such as "sha256:...". Takes precedence over the tag.
     digest: ""
-    # The pull policy of the operator image.
-    pullPolicy: IfNotPresent
   # The operator's service account.
   serviceAccount:
     # Annotations for the operator's service account.
@@ -151,16 +147,16 @@ defaultWriter:
   create: true
   # Additional annotations, for example `{pyramid.dev/backed-up-keys: FINGERPRINT}`.
   annotations: {}
-  # The Writer's spec; see "kubectl explain writer.spec". objectStore.bucket is required. Here,
-  # replicas defaults to 3, and allowedStreams to {from: All}.
+  # The Writer's spec; see "kubectl explain writer.spec". objectStore.bucket is required. This Writer
+  # serves the whole cluster, so the chart sets allowedStreams to {from: All} unless you set it.
   spec: {}
 
 # Pusher injection for Pods annotated with pyramid.dev/subscriptions, pyramid.dev/append or pyramid.dev/kafka.
 injector:
   # Install the webhook that injects pushers.
   enabled: true
-  # With Fail, annotated Pods are refused while the operator is unavailable, because they could not
-  # consume anything without a pusher. With Ignore, they start without one and nothing is enforced.
+  # With Fail, an annotated Pod is refused if it gets no pusher, because the operator is unavailable
+  # or the webhook is missing. With Ignore, it starts without one, and can neither append nor consume.
   # Other Pods are never affected.
   failurePolicy: Fail
   # How long the API server waits for the webhook, from 1 to 30 seconds.
@@ -168,10 +164,6 @@ injector:
   # Namespaces excluded from injection, in addition to kube-system, kube-node-lease and the release
   # namespace. A namespace can also opt out with the label pyramid.dev/injection: disabled.
   excludedNamespaces: []
-  # Install an admission policy that refuses Pods that request a pusher but have none, even if the
-  # webhook is missing or was skipped. This only applies with failurePolicy Fail, because Ignore is
-  # meant to admit such Pods.
-  enforce: true
   # The CA bundle with which the API server verifies the webhook, as base64-encoded PEM. If empty,
   # the operator writes it and needs permission to update its webhook configuration, with which a
   # compromised operator can become cluster-admin. Otherwise set it to the roots in the Secret
@@ -180,17 +172,15 @@ injector:
 
 # Certificates. The operator acts as its own CA.
 pki:
-  # The trust domain of all identities (spiffe://<trust domain>/...). It cannot be changed later.
+  # The trust domain of all identities (spiffe://DOMAIN/...). It cannot be changed later.
   # Defaults to the cluster domain with a random suffix, which is chosen at the first start.
   trustDomain: ""
-  # The lifetime of the root certificate. It must be at least an hour plus ten times the longest of
-  # the operator, pod and user lifetimes. The operator rotates the root after two thirds of it.
+  # The lifetime of the root certificate. It must be at least an hour plus ten times the longer of
+  # the pod and user lifetimes. The operator rotates the root after two thirds of it.
   rootLifetimeSeconds: 157680000
   # The lifetime of Writer certificates.
   writerLifetimeSeconds: 2592000
-  # The lifetime of the operator's certificate.
-  operatorLifetimeSeconds: 86400
-  # The lifetime of pusher certificates.
+  # The lifetime of the certificates of pushers and of the operator.
   podLifetimeSeconds: 86400
   # The lifetime of certificates for users and programs that present a service account token.
   userLifetimeSeconds: 3600
@@ -249,8 +239,6 @@ selfTest:
     tag: ""
     # The digest of the CLI image. Takes precedence over the tag.
     digest: ""
-    # The pull policy of the CLI image.
-    pullPolicy: IfNotPresent
 
 # The custom resource definitions.
 crds:

@@ -340,7 +340,7 @@ fn strip_writer_metadata<K: Resource>(writer: &mut K) {
         let read = [
             annotation::IS_DEFAULT_WRITER,
             annotation::APPROVED_NAMESPACES,
-            annotation::PURGE_STREAMS,
+            annotation::ERASE_STREAMS,
         ];
         annotations.retain(|name, _| read.contains(&name.as_str()));
         for value in annotations.values_mut() {
@@ -548,7 +548,7 @@ mod tests {
                 .collect()
         };
         let mut annotations = many("note");
-        for name in [annotation::FORCE_DELETE, annotation::PURGE_STREAMS] {
+        for name in [annotation::FORCE_DELETE, annotation::ERASE_STREAMS] {
             annotations[name] = json!("true");
         }
         serde_json::from_value(json!({
@@ -618,7 +618,7 @@ mod tests {
     #[test]
     fn writer_keeps_annotations_that_affect_streams() {
         let mut expected = expected_minimal();
-        expected["metadata"]["annotations"] = json!({annotation::PURGE_STREAMS: "true"});
+        expected["metadata"]["annotations"] = json!({annotation::ERASE_STREAMS: "true"});
         assert_eq!(apply_strip(strip_writer_metadata), expected);
     }
 

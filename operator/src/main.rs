@@ -23,6 +23,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const WORKERS_MAX: usize = 4;
 
 /// Runs Writers, configures their permissions, issues certificates and injects pushers.
+///
+/// The Helm chart starts this program. Configure it with the values of the chart.
 #[derive(Debug, Parser)]
 #[command(name = "pyramid-operator", version)]
 struct Args {

@@ -186,7 +186,6 @@ pub struct Metrics {
     reconcile_duration: Histograms<Controller>,
     leader: Gauge,
     admin_calls: Counters<(AdminCall, Outcome)>,
-    admin_call_duration: Histogram,
     pub(crate) drift_corrected: Counter,
     /// The number of certificate requests, by outcome.
     pub issuer_requests: Counters<IssueOutcome>,
@@ -206,9 +205,8 @@ impl Metrics {
     }
 
     /// Records a completed call to a Writer.
-    pub(crate) fn record_admin_call(&self, call: AdminCall, is_ok: bool, latency: Duration) {
+    pub(crate) fn record_admin_call(&self, call: AdminCall, is_ok: bool) {
         self.admin_calls.inc((call, Outcome::from_success(is_ok)));
-        self.admin_call_duration.observe(latency);
     }
 
     /// Records whether this replica is the leader. A follower exports no object metrics.
@@ -256,12 +254,6 @@ impl Metrics {
         registry.register("leader", help, self.leader.clone());
         let help = "Admin calls to Writers, by method and result";
         registry.register("admin_calls", help, self.admin_calls.clone());
-        registry.register_with_unit(
-            "admin_call_duration",
-            "Duration of admin calls to Writers",
-            Unit::Seconds,
-            self.admin_call_duration.clone(),
-        );
         let help = "Writer settings that were corrected because they had drifted from the \
                     Kubernetes objects";
         registry.register("drift_corrected", help, self.drift_corrected.clone());
@@ -302,13 +294,7 @@ struct TlsCollector<F> {
 impl<F: Fn() -> u64 + Send + Sync + 'static> Collector for TlsCollector<F> {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
         scrape.build_info(env!("CARGO_PKG_VERSION"))?;
-        let TlsStatus {
-            handshakes,
-            refused,
-            ..
-        } = self.tls.status();
-        let help = "Completed TLS handshakes of the webhook and the issuer";
-        scrape.counter("handshakes", None, help, handshakes)?;
+        let TlsStatus { refused, .. } = self.tls.status();
         scrape.counters(
             "handshakes_refused",
             None,
@@ -363,7 +349,7 @@ mod tests {
         let metrics = Metrics::default();
         metrics.record_reconcile(Controller::Stream, true, Duration::from_millis(3));
         metrics.record_reconcile(Controller::Stream, false, Duration::from_millis(3));
-        metrics.record_admin_call(AdminCall::PutStreams, false, Duration::from_millis(3));
+        metrics.record_admin_call(AdminCall::PutStreams, false);
         metrics.issuer_requests.inc(IssueOutcome::Pod);
         metrics.injections.inc(ReviewOutcome::Port);
         metrics.injection_duration.observe(Duration::from_millis(2));
@@ -378,12 +364,10 @@ mod tests {
             r#"pyramid_operator_reconcile_total{controller="writer",result="ok"} 0"#,
             r#"pyramid_operator_reconcile_duration_seconds_count{controller="stream"} 2"#,
             r#"pyramid_operator_admin_calls_total{method="PutStreams",result="error"} 1"#,
-            "pyramid_operator_admin_call_duration_seconds_count 1",
             "pyramid_operator_leader 1",
             "pyramid_operator_drift_corrected_total 1",
             "pyramid_operator_request_panics_total 1",
             "pyramid_operator_webhook_bundle_writes_total 1",
-            "pyramid_operator_handshakes_total 0",
             r#"pyramid_operator_handshakes_refused_total{reason="timeout"} 0"#,
             r#"pyramid_operator_issuer_requests_total{result="issued",reason="pod"} 1"#,
             r#"pyramid_operator_issuer_requests_total{result="denied",reason="audience"} 0"#,

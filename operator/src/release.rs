@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn status_of_the_previous_operator_decides_nothing() {
         for condition in [
-            ("KeyBackedUp", "BackupConfirmed"),
+            ("KeyBackedUp", "AsExpected"),
             ("Ready", "RefusedByAPIServer"),
         ] {
             let pending = judge(&writer(2, &[condition]), Some("next"));

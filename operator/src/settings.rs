@@ -102,9 +102,7 @@ pub struct PkiSettings {
     pub root_lifetime_seconds: u32,
     /// The lifetime of Writer certificates.
     pub writer_lifetime_seconds: u32,
-    /// The lifetime of the operator's own certificate.
-    pub operator_lifetime_seconds: u32,
-    /// The lifetime of certificates issued for a Pod-bound token.
+    /// The lifetime of certificates issued for a Pod-bound token, and of the operator's own.
     pub pod_lifetime_seconds: u32,
     /// The lifetime of certificates issued to users and programs whose token is not bound to a Pod.
     pub user_lifetime_seconds: u32,
@@ -115,7 +113,6 @@ impl Default for PkiSettings {
         Self {
             root_lifetime_seconds: 5 * 365 * 86_400,
             writer_lifetime_seconds: 30 * 86_400,
-            operator_lifetime_seconds: 86_400,
             pod_lifetime_seconds: 86_400,
             user_lifetime_seconds: 3_600,
         }
@@ -125,9 +122,7 @@ impl Default for PkiSettings {
 impl PkiSettings {
     /// Returns the longest lifetime of the certificates whose holders a rotation cannot observe.
     pub(crate) fn client_lifetime_seconds_max(self) -> u32 {
-        self.operator_lifetime_seconds
-            .max(self.pod_lifetime_seconds)
-            .max(self.user_lifetime_seconds)
+        self.pod_lifetime_seconds.max(self.user_lifetime_seconds)
     }
 
     /// Returns an error for the first lifetime that is below its minimum.
@@ -141,11 +136,6 @@ impl PkiSettings {
             (
                 "writerLifetimeSeconds",
                 self.writer_lifetime_seconds,
-                LIFETIME_SECONDS_MIN,
-            ),
-            (
-                "operatorLifetimeSeconds",
-                self.operator_lifetime_seconds,
                 LIFETIME_SECONDS_MIN,
             ),
             (
@@ -362,7 +352,6 @@ pusher:
             pki: PkiSettings {
                 root_lifetime_seconds: 157_680_000,
                 writer_lifetime_seconds: 2_592_000,
-                operator_lifetime_seconds: 86_400,
                 pod_lifetime_seconds: 86_400,
                 user_lifetime_seconds: 3_600,
             },
@@ -397,7 +386,7 @@ pusher:
   resources: {requests: {cpu: 10m}}
   imagePullSecrets: [registry]
 pki:
-  {rootLifetimeSeconds: 7230, writerLifetimeSeconds: 361, operatorLifetimeSeconds: 362,
+  {rootLifetimeSeconds: 7230, writerLifetimeSeconds: 361,
    podLifetimeSeconds: 363, userLifetimeSeconds: 360}
 waits:
   {resyncSeconds: 1, progressSeconds: 2, statsSeconds: 3, driftSeconds: 4, leaseSeconds: 5, chunkUrlSeconds: 6,
@@ -435,7 +424,6 @@ waits:
             pki: PkiSettings {
                 root_lifetime_seconds: 7_230,
                 writer_lifetime_seconds: 361,
-                operator_lifetime_seconds: 362,
                 pod_lifetime_seconds: 363,
                 user_lifetime_seconds: 360,
             },
@@ -493,7 +481,6 @@ waits:
         for (name, min) in [
             ("rootLifetimeSeconds", 10 * 86_400 + 3_600),
             ("writerLifetimeSeconds", LIFETIME_SECONDS_MIN),
-            ("operatorLifetimeSeconds", LIFETIME_SECONDS_MIN),
             ("podLifetimeSeconds", LIFETIME_SECONDS_MIN),
             ("userLifetimeSeconds", LIFETIME_SECONDS_MIN),
         ] {

@@ -27,7 +27,7 @@ use pyramid_runtime::net::{self, Connect, TcpConnect};
 use pyramid_runtime::text::{error_chain, truncate};
 use pyramid_tls::Tls;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -689,12 +689,11 @@ impl ReplicaClient {
         call: AdminCall,
         response: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, AdminError> {
-        let start = Instant::now();
         let result = self.send(response).await;
         self.writers
             .shared
             .metrics
-            .record_admin_call(call, result.is_ok(), start.elapsed());
+            .record_admin_call(call, result.is_ok());
         if result.as_ref().is_err_and(AdminError::is_transient) {
             self.report_leader_failure();
         }

@@ -1,14 +1,13 @@
 //! Settings from flags and `PYRAMID_` environment variables, read once at startup.
 
 use std::net::SocketAddr;
-use std::num::ParseIntError;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pyramid_protocol::limits::{PUSH_BYTES_MAX, SHARDS_MAX};
+use pyramid_protocol::limits::SHARDS_MAX;
 use pyramid_protocol::shard::is_subscription_name;
 use pyramid_runtime::net::is_loopback;
-use pyramid_runtime::{Entropy, SystemEntropy, duration, size};
+use pyramid_runtime::{Entropy, SystemEntropy, duration};
 
 use crate::application::{PushLimits, Target};
 use crate::health::Readiness;
@@ -16,15 +15,13 @@ use crate::memory::memory_limit;
 
 /// The default number of concurrent pushes to one application. It covers all shards of a stream.
 pub const DEFAULT_PUSHES_MAX: usize = SHARDS_MAX as usize;
-/// The largest value of `--max-concurrent-pushes`.
-const PUSHES_MAX_LIMIT: usize = 65_536;
 /// The longest `--push-timeout`, which is also the longest that a subscription can set.
 const PUSH_TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
 /// The maximum number of subscriptions per pod.
 pub(crate) const SUBSCRIPTIONS_MAX: usize = 64;
 
 /// The application's default port.
-const APP_PORT: u16 = 50051;
+const APP_PORT: &str = "50051";
 /// The default address of the `Local` service.
 pub(crate) const LOCAL_LISTEN: &str = "127.0.0.1:7410";
 /// The address for Kafka producers if `--kafka` has no value.
@@ -34,22 +31,6 @@ pub const KAFKA_LISTEN: &str = "127.0.0.1:9092";
 const NETWORK_HEADING: &str = "Network options";
 const STORE_HEADING: &str = "Object store options";
 const PUSH_HEADING: &str = "Push options";
-
-/// Parses a port, or returns the default for a URL. Kubernetes sets `…_PORT` variables: a Service
-/// named `pyramid-app` causes `PYRAMID_APP_PORT=tcp://10.0.0.1:80` in every pod of its namespace.
-/// Such a value is not meant as a setting.
-fn parse_port_or_default(text: &str) -> Result<u16, ParseIntError> {
-    if text.contains("://") {
-        Ok(APP_PORT)
-    } else {
-        text.parse()
-    }
-}
-
-fn parse_push_bytes(text: &str) -> Result<u32, String> {
-    let bytes = size::within(1..=PUSH_BYTES_MAX as u64)(text)?;
-    u32::try_from(bytes).map_err(|error| error.to_string())
-}
 
 /// The flags of `pyramid-pusher`.
 #[derive(Clone, Debug, clap::Args)]
@@ -65,8 +46,8 @@ pub struct Args {
     )]
     writer: Vec<String>,
 
-    /// Comma-separated subscriptions of this pod. Use NAME=PORT to override the application port,
-    /// and `NAME=http://127.0.0.1:PORT/PATH` to push over HTTP.
+    /// Comma-separated subscriptions of this pod. NAME pushes to port 50051 with gRPC, NAME=PORT to
+    /// another port, and `NAME=http://127.0.0.1:PORT/PATH` over HTTP.
     #[arg(
         long,
         env = "PYRAMID_SUBSCRIPTIONS",
@@ -75,11 +56,6 @@ pub struct Args {
         value_name = "NAME"
     )]
     subscriptions: Vec<String>,
-
-    /// Port on 127.0.0.1 where the application serves pyramid.v1.Consumer.
-    #[arg(long, env = "PYRAMID_APP_PORT", default_value_t = APP_PORT, value_name = "PORT",
-          value_parser = parse_port_or_default)]
-    app_port: u16,
 
     /// Name that identifies this pusher within its subscriptions. Of several pushers with one name,
     /// the status shows only the newest. Defaults to a random name.
@@ -92,7 +68,7 @@ pub struct Args {
         help_heading = NETWORK_HEADING)]
     local_listen: SocketAddr,
 
-    /// Serve Kafka producers on 127.0.0.1:9092, or on this loopback address.
+    /// Preview: serve Kafka producers on 127.0.0.1:9092, or on this loopback address.
     #[arg(long, env = "PYRAMID_KAFKA", num_args = 0..=1, default_missing_value = KAFKA_LISTEN,
         value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     kafka: Option<SocketAddr>,
@@ -108,7 +84,8 @@ pub struct Args {
         long,
         env = "PYRAMID_READINESS",
         default_value = "Local",
-        value_name = "CONDITION"
+        value_name = "CONDITION",
+        hide = true
     )]
     readiness: Readiness,
 
@@ -137,21 +114,10 @@ pub struct Args {
         help_heading = PUSH_HEADING)]
     push_timeout: Duration,
 
-    /// Maximum number of concurrent pushes to one application, across streams and shards (1 to 65536).
-    #[arg(long, env = "PYRAMID_MAX_CONCURRENT_PUSHES", default_value_t = DEFAULT_PUSHES_MAX,
-        value_name = "N", help_heading = PUSH_HEADING)]
-    max_concurrent_pushes: usize,
-
     /// Maximum number of records in one push. A push over HTTP never has more than 4096.
     #[arg(long, env = "PYRAMID_MAX_PUSH_RECORDS", value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..), help_heading = PUSH_HEADING)]
     max_push_records: Option<u32>,
-
-    /// Maximum size of the records in one push (at most 3MiB). A larger record is pushed alone.
-    /// Defaults to 3 MiB for gRPC and 1 MiB for HTTP.
-    #[arg(long, env = "PYRAMID_MAX_PUSH_BYTES", value_name = "SIZE",
-        value_parser = parse_push_bytes, help_heading = PUSH_HEADING)]
-    max_push_bytes: Option<u32>,
 }
 
 /// The validated settings of a pusher.
@@ -241,9 +207,6 @@ pub enum Error {
     /// There are too many subscriptions.
     #[error("too many subscriptions: {given}, but the limit per pod is {SUBSCRIPTIONS_MAX}")]
     TooMany { given: usize },
-    /// The push concurrency is out of range.
-    #[error("--max-concurrent-pushes {given}: must be between 1 and {PUSHES_MAX_LIMIT}")]
-    Pushes { given: usize },
 }
 
 impl TryFrom<Args> for Config {
@@ -251,21 +214,16 @@ impl TryFrom<Args> for Config {
 
     fn try_from(args: Args) -> Result<Self, Error> {
         let texts = args.subscriptions;
-        let app_port = args.app_port;
-        let pushes_max = args.max_concurrent_pushes;
         if texts.len() > SUBSCRIPTIONS_MAX {
             return Err(Error::TooMany { given: texts.len() });
         }
-        if !(1..=PUSHES_MAX_LIMIT).contains(&pushes_max) {
-            return Err(Error::Pushes { given: pushes_max });
-        }
         let limits = PushLimits {
             push_records_max: args.max_push_records,
-            push_bytes_max: args.max_push_bytes,
+            push_bytes_max: None,
         };
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
-            let subscription = parse_subscription(&text, app_port, limits)
+            let subscription = parse_subscription(&text, limits)
                 .ok_or_else(|| Error::Subscription { text: text.clone() })?;
             if subscriptions
                 .iter()
@@ -289,7 +247,7 @@ impl TryFrom<Args> for Config {
             tls: args.tls,
             object_store_ca: args.store_ca,
             object_store_http: args.store_http,
-            pushes_max,
+            pushes_max: DEFAULT_PUSHES_MAX,
             memory_bytes: memory_limit(),
             timing: Timing {
                 push_timeout: args.push_timeout,
@@ -305,9 +263,8 @@ fn random_pod_name() -> String {
     format!("pusher-{:08x}", u32::from_le_bytes(random))
 }
 
-fn parse_subscription(text: &str, app_port: u16, limits: PushLimits) -> Option<Subscription> {
-    let app_port = app_port.to_string();
-    let (name, target) = text.rsplit_once('=').unwrap_or((text, &app_port));
+fn parse_subscription(text: &str, limits: PushLimits) -> Option<Subscription> {
+    let (name, target) = text.rsplit_once('=').unwrap_or((text, APP_PORT));
     let application = Target {
         limits,
         ..target.parse().ok()?
@@ -390,12 +347,6 @@ mod tests {
     }
 
     #[test]
-    fn port_of_a_kubernetes_service_is_ignored() {
-        assert_eq!(parse_port_or_default("tcp://10.0.0.1:80"), Ok(APP_PORT));
-        assert_eq!(parse_port_or_default("80"), Ok(80));
-    }
-
-    #[test]
     fn readiness_is_chosen_by_its_name() {
         let flags = |readiness| {
             [
@@ -449,27 +400,8 @@ mod tests {
     }
 
     #[test]
-    fn push_concurrency_must_be_in_range() {
-        let pushes_max = |given: usize| {
-            let flag = format!("--max-concurrent-pushes={given}");
-            let flags = ["pusher", "--writer", "a:1", "--subscriptions", "x", &flag];
-            Config::try_from(Command::try_parse_from(flags).unwrap().args).map(|it| it.pushes_max)
-        };
-        for given in [1, PUSHES_MAX_LIMIT] {
-            assert_eq!(pushes_max(given), Ok(given));
-        }
-        for given in [0, PUSHES_MAX_LIMIT + 1] {
-            assert_eq!(pushes_max(given), Err(Error::Pushes { given }));
-        }
-    }
-
-    #[test]
-    fn push_size_and_timeout_must_be_in_range() {
+    fn push_timeout_must_be_in_range() {
         for (flag, is_valid) in [
-            ("--max-push-bytes=0", false),
-            ("--max-push-bytes=1", true),
-            ("--max-push-bytes=3MiB", true),
-            ("--max-push-bytes=3145729", false),
             ("--push-timeout=30000", false),
             ("--push-timeout=0s", false),
             ("--push-timeout=1ms", true),

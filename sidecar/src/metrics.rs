@@ -98,13 +98,11 @@ pub(crate) struct Metrics {
     empty_pushes: Counters<PushOutcome>,
     pub(crate) push_failures: Counters<PushFailure>,
     push_duration: Histogram,
-    pushed_records: Counter,
-    pushed_bytes: Counter,
+    pub(crate) pushed_records: Counter,
     pub(crate) skipped_records: Counter,
     pub(crate) parked_records: Counter,
     read: Counters<ReadSource>,
     pub(crate) read_failures: Counter,
-    pub(crate) attach_failures: Counter,
 }
 
 impl Metrics {
@@ -116,13 +114,6 @@ impl Metrics {
         };
         self.read
             .inc_by(from, u64::try_from(bytes).unwrap_or(u64::MAX));
-    }
-
-    /// Records that a push was sent.
-    pub(crate) fn record_push(&self, records: u64, bytes: usize) {
-        self.pushed_records.inc_by(records);
-        self.pushed_bytes
-            .inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
     /// Counts the response to a push.
@@ -206,12 +197,6 @@ impl Metrics {
             self.parked_records.clone(),
         );
         registry.register_with_unit(
-            "pushed",
-            "Size of the batches sent to applications, including retries",
-            Unit::Bytes,
-            self.pushed_bytes.clone(),
-        );
-        registry.register_with_unit(
             "read",
             "Size of the batches read, by source: writer or object_store. Stable",
             Unit::Bytes,
@@ -221,11 +206,6 @@ impl Metrics {
             "read_failures",
             "Reads that were interrupted or refused and are retried",
             self.read_failures.clone(),
-        );
-        registry.register(
-            "attach_failures",
-            "Subscription connections to the Writer that were lost or refused",
-            self.attach_failures.clone(),
         );
     }
 }
@@ -286,7 +266,6 @@ impl StatusCollector {
             .collect();
         // A stream with shards has the values of its worst one.
         let mut lags = BTreeMap::<_, u64>::new();
-        let mut retrying = BTreeMap::<_, u64>::new();
         for stream in &streams {
             let report = &stream.report;
             *states.entry(report.state().text()).or_default() += 1;
@@ -294,10 +273,6 @@ impl StatusCollector {
                 ("subscription", &*stream.subscription),
                 ("stream", &*report.stream),
             ];
-            if report.state() == PushState::Retrying {
-                let seconds = retrying.entry(labels).or_default();
-                *seconds = (*seconds).max(report.retrying_ms / 1_000);
-            }
             // The lag is unknown until the application has responded.
             if let Some(accepted) = &report.accepted {
                 let lag = lags.entry(labels).or_default();
@@ -327,21 +302,7 @@ impl StatusCollector {
                 .take(lag_series)
                 .map(|(labels, lag)| (*labels, *lag)),
         )?;
-        scrape.gauges(
-            "stream_retrying",
-            Some(Unit::Seconds),
-            "Time that a stream has been RETRYING; limited to the first 1000 series. Labels: \
-             subscription, stream",
-            retrying.into_iter().take(SERIES_MAX),
-        )?;
-        self.encode_failed_pushes(scrape)?;
-        scrape.gauge(
-            "lag_records",
-            None,
-            "Records not yet accepted by applications, summed over all streams",
-            lags.values()
-                .fold(0_u64, |sum, lag| sum.saturating_add(*lag)),
-        )
+        self.encode_failed_pushes(scrape)
     }
 
     fn encode_failed_pushes(&self, scrape: &mut Scrape<'_>) -> fmt::Result {

@@ -139,7 +139,6 @@ impl SubscriptionTask {
             pod: self.pod.clone(),
             assignment,
             application_health: application_health.clone(),
-            metrics: self.metrics.clone(),
         };
         let shared = WorkerContext {
             reads: SharedReads::new(ReadContext {

@@ -13,7 +13,7 @@ kind: Writer
 metadata:
   name: billing
 spec:
-  replicas: 3
+  replicas: 5
   storage:
     size: 20Gi
   objectStore:

@@ -11,7 +11,7 @@ kind: Writer
 metadata:
   name: billing
 spec:
-  replicas: 1
+  replicas: 3
   storage:
     size: 10Gi
     deletionPolicy: Retain

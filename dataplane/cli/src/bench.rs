@@ -115,9 +115,9 @@ const RECORD_BYTES_MAX: u64 = (1 << 20) - 4;
 #[command(after_help = "\
 Examples:
   pyramid bench append --seconds 2             # 100 records of 1 KiB per append
-  pyramid bench append --records 1 --in-flight 1 --appends 500
+  pyramid bench append --records 1 --in-flight 1 --seconds 2
                                                # Latency of sequential appends
-  pyramid bench append --producers 16 --in-flight 64 --seconds 2 --output json
+  pyramid bench append --clients 16 --in-flight 64 --seconds 2 --output json
   pyramid bench append --seconds 2 --streams 10 --rate 100
   pyramid bench append --seconds 2 --shipped   # Throughput that the object store sustains
 
@@ -127,7 +127,7 @@ the loss of a leader, and an overloaded Writer: like any client, the benchmark r
 appends, and counts as refused only those that fail in the end.")]
 struct AppendArgs {
     /// Number of concurrent producers, each with its own session.
-    #[arg(long, default_value_t = 1, value_name = "N",
+    #[arg(long = "clients", default_value_t = 1, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=1024))]
     producers: u32,
 
@@ -161,7 +161,7 @@ struct AppendArgs {
     seconds: u32,
 
     /// Stop after this many appends instead of after a fixed duration.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     appends: Option<u64>,
 
     /// Include the time it takes to upload all records to the object store.
@@ -304,15 +304,15 @@ const READ_RECORD_BYTES_MAX: u64 = 16 << 10;
 #[command(after_help = "\
 Examples:
   pyramid bench read
-  pyramid bench read --megabytes 10 --record-bytes 100 --output json
-  pyramid bench read --megabytes 10 --readers 4  # Combined throughput of four readers
+  pyramid bench read --record-bytes 100 --output json
+  pyramid bench read --clients 4               # Combined throughput of four readers
 
-The records are first read from the Writer's log. They are then uploaded and read again from the
-object store. The second result includes the time to download, verify, decrypt and decompress the
-chunks.")]
+60 MB of records are first read from the Writer's log. They are then uploaded and read again from
+the object store. The second result includes the time to download, verify, decrypt and decompress
+the chunks.")]
 struct ReadArgs {
     /// Amount of data to append and then read, in MB (1,000,000 bytes).
-    #[arg(long, default_value_t = 60, value_name = "N",
+    #[arg(long, hide = true, default_value_t = 60, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=60))]
     megabytes: u32,
 
@@ -322,7 +322,7 @@ struct ReadArgs {
     record_bytes: u64,
 
     /// Number of concurrent readers. Each one reads the whole stream.
-    #[arg(long, default_value_t = 1, value_name = "N",
+    #[arg(long = "clients", default_value_t = 1, value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..=1024))]
     readers: u32,
 

@@ -35,7 +35,7 @@ pub(crate) enum Command {
 #[command(after_help = "\
 Examples:
   pyramid certificate init --ca-dir pki
-  pyramid certificate issue --ca-dir pki --replica --host a.example.org --out a-tls
+  pyramid certificate issue --ca-dir pki --replica a.example.org --out-dir a-tls
 
 Copy the key file pki/kek and one replica certificate to each machine, and pass them to
 `pyramid-writer` as --kek-file and --tls. Run other commands with --tls pki/tls.
@@ -52,7 +52,7 @@ pub(crate) struct InitArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid certificate issue --identity reports --out reports
+  pyramid certificate issue --identity reports --out-dir reports
   pyramid stream grant orders --read reports
   pyramid stream read orders --tls reports
 
@@ -65,23 +65,19 @@ pub(crate) struct IssueArgs {
     #[arg(long, value_name = "IDENTITY", required_unless_present = "replica")]
     identity: Option<IdentityArg>,
 
-    /// Issue the certificate of a Writer replica. Pass every name and address that clients and
-    /// other replicas use for it as --host.
-    #[arg(long, conflicts_with = "identity", requires = "host")]
-    replica: bool,
+    /// Issue the certificate of a Writer replica with this DNS name or IP address. Repeat the flag
+    /// for every name and address that clients and other replicas use for it.
+    #[arg(long, value_name = "HOST", conflicts_with = "identity")]
+    replica: Vec<String>,
 
     /// Output directory. An existing certificate for the same identity is renewed.
     #[arg(long, value_name = "DIR")]
-    out: PathBuf,
+    out_dir: PathBuf,
 
     /// Validity period in days.
     #[arg(long, value_name = "DAYS", default_value_t = DEFAULT_VALIDITY_DAYS,
         value_parser = clap::value_parser!(u32).range(1..=VALIDITY_DAYS_MAX))]
     days: u32,
-
-    /// DNS name or IP address to include in a server certificate. Can be repeated.
-    #[arg(long, value_name = "NAME")]
-    host: Vec<String>,
 
     /// Directory of `pyramid certificate init`, or the data directory of `pyramid dev`, which does
     /// not have to be running.
@@ -117,10 +113,9 @@ async fn init(ca_dir: &Path, output: &mut Output) -> anyhow::Result<()> {
 fn issue(args: IssueArgs, output: &mut Output) -> anyhow::Result<()> {
     let IssueArgs {
         identity,
-        replica: _,
-        out,
+        replica: hosts,
+        out_dir: out,
         days: lifetime_days,
-        host,
         ca_dir,
     } = args;
     let authority = certificates::load_ca(&ca_dir)?;
@@ -133,7 +128,7 @@ fn issue(args: IssueArgs, output: &mut Output) -> anyhow::Result<()> {
     ensure_no_foreign_links(&out)?;
     let mut dns_names = Vec::new();
     let mut ip_addresses = Vec::new();
-    for name in host {
+    for name in hosts {
         match name.parse::<IpAddr>() {
             Ok(address) => ip_addresses.push(address),
             Err(_) => dns_names.push(name),
@@ -172,7 +167,7 @@ fn ensure_same_identity(out: &Path, identity: &SpiffeId) -> anyhow::Result<()> {
         && tls.identity() != identity
     {
         bail!(
-            "--out {} already contains a certificate for {}; choose a new directory for {identity}",
+            "--out-dir {} already contains a certificate for {}; choose a new directory for {identity}",
             out.display(),
             tls.identity()
         );
@@ -204,7 +199,7 @@ fn ensure_tls_directory(out: &PathBuf) -> anyhow::Result<()> {
     if !out.exists() || out.join("tls.crt").exists() {
         return Ok(());
     }
-    let at = || format!("--out {}", out.display());
+    let at = || format!("--out-dir {}", out.display());
     if fs::read_dir(out).with_context(at)?.next().is_some() {
         bail!(
             "{} is not empty and has no tls.crt; choose a new directory",

@@ -81,23 +81,7 @@ const LOG_HEADING: &str = "Log options";
 
 const STOPPED_MESSAGE: &str = "stopped; all acknowledged records are on disk";
 
-/// The flags that come with the Writer's settings, but that few users of `pyramid dev` need.
-const HIDDEN_FLAGS: [&str; 4] = [
-    "restore-owner-file",
-    "read-only",
-    "chunk-url-lifetime",
-    "orphan-age",
-];
-
-fn hide_rare_flag(flag: clap::Arg) -> clap::Arg {
-    let is_rare = flag
-        .get_long()
-        .is_some_and(|name| HIDDEN_FLAGS.contains(&name));
-    if is_rare { flag.hide(true) } else { flag }
-}
-
 #[derive(Debug, clap::Args)]
-#[command(mut_args = hide_rare_flag)]
 #[command(after_help = "\
 Examples:
   pyramid dev
@@ -153,7 +137,8 @@ pub(crate) struct Args {
         value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
     local_listen: SocketAddr,
 
-    /// Serve Kafka producers on 127.0.0.1:9092, or on this address. Port 0 picks a free port.
+    /// Preview: serve Kafka producers on 127.0.0.1:9092, or on this address. Port 0 picks a free
+    /// port.
     #[arg(long, env = "PYRAMID_KAFKA", num_args = 0..=1, value_name = "ADDRESS",
         default_missing_value = pyramid_pusher::config::KAFKA_LISTEN, help_heading = NETWORK_HEADING)]
     kafka: Option<SocketAddr>,
@@ -162,16 +147,6 @@ pub(crate) struct Args {
     #[arg(long, env = "PYRAMID_OPS_LISTEN", default_value = "127.0.0.1:0", value_name = "ADDRESS",
         help_heading = NETWORK_HEADING)]
     ops_listen: SocketAddr,
-
-    /// HTTP listen address for the pusher's health checks and metrics.
-    #[arg(long, env = "PYRAMID_PUSHER_OPS_LISTEN", default_value = "127.0.0.1:0",
-        value_name = "ADDRESS", help_heading = NETWORK_HEADING)]
-    pusher_ops_listen: SocketAddr,
-
-    /// Port of the web console on 127.0.0.1. Default: a free one.
-    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true,
-        help_heading = NETWORK_HEADING)]
-    console_port: u16,
 
     #[command(flatten, next_help_heading = "Object store options")]
     store: store::Args,
@@ -635,13 +610,14 @@ impl StartupContext<'_> {
             timing: Timing::DEFAULT,
         };
         let local = SharedListener::bind(args.local_listen, std::convert::identity);
-        let ops = SharedListener::bind(args.pusher_ops_listen, TcpAccept::for_probes);
+        let free_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let ops = SharedListener::bind(free_port, TcpAccept::for_probes);
         Ok(DevPusher {
             environment: pyramid_pusher::Environment::open(&config)?,
             config,
             local: local.await.context("--local-listen")?,
             kafka: SharedListener::for_kafka(args.kafka).await?,
-            ops: ops.await.context("--pusher-ops-listen")?,
+            ops: ops.await.context("serve the pusher's metrics")?,
         })
     }
 }
@@ -692,10 +668,7 @@ async fn serve_console(
     tasks: &mut JoinSet<anyhow::Result<()>>,
     stop: &CancellationToken,
 ) -> anyhow::Result<String> {
-    let console = Console::bind(args.console_port)
-        .await
-        .context("--console-port")
-        .map_err(hint_port_in_use)?;
+    let console = Console::bind(0).await.context("start the console")?;
     let url = console.url();
     let stop = stop.clone();
     let source = Source::Writer(Box::new(WriterTarget::for_dev(running.clone())));
@@ -1009,105 +982,4 @@ fn banner(
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-
-    use clap::{Args as _, Command, CommandFactory};
-
-    use super::*;
-
-    /// Returns each flag of a command with its environment variable, or an empty string.
-    fn flags(command: &Command) -> BTreeMap<String, String> {
-        let flags = command.get_arguments().filter_map(|flag| {
-            let variable = flag.get_env().unwrap_or_default();
-            Some((flag.get_long()?.to_owned(), variable.to_str()?.to_owned()))
-        });
-        flags.collect()
-    }
-
-    fn pusher_command() -> Command {
-        pyramid_pusher::config::Args::augment_args(Command::new("pusher"))
-    }
-
-    #[test]
-    fn flags_agree_with_those_of_the_writer_and_the_pusher() {
-        let servers = [
-            flags(&pyramid_writer::config::Args::command()),
-            flags(&pusher_command()),
-        ];
-        let mut only_dev = Vec::new();
-        for (flag, variable) in flags(&Args::augment_args(Command::new("dev"))) {
-            if !servers
-                .iter()
-                .any(|server| server.get(&flag) == Some(&variable))
-            {
-                only_dev.push(flag);
-            }
-        }
-        let expected = "allow-host archived-only as-replica at-least-once console-port expose filename \
-                        namespace park-max-in-a-row park-to pusher-ops-listen replicas subscribe target";
-        assert_eq!(only_dev.join(" "), expected);
-    }
-
-    #[test]
-    fn variables_are_named_after_their_flags() {
-        let mut commands = vec![
-            crate::Args::command(),
-            pyramid_writer::config::Args::command(),
-            pusher_command(),
-            pyramid_pusher::pod::config::Args::augment_args(Command::new("run")),
-        ];
-        let mut exceptions = BTreeSet::new();
-        while let Some(command) = commands.pop() {
-            commands.extend(command.get_subcommands().cloned());
-            for (flag, variable) in flags(&command) {
-                let name = variable.strip_prefix("PYRAMID_");
-                if name.is_some_and(|name| name.to_lowercase().replace('_', "-") != flag) {
-                    exceptions.insert(variable);
-                }
-            }
-        }
-        assert!(exceptions.is_empty(), "{exceptions:?}");
-    }
-
-    #[test]
-    fn replicas_share_the_memory_and_the_volume() {
-        let divided = |memory_mib: u64, max_wal_bytes| {
-            let limits = LimitArgs {
-                archive_interval: Duration::from_secs(2),
-                chunk_bytes: 1,
-                chunk_age: Duration::from_millis(1),
-                max_wal_bytes,
-                segment_bytes: 1,
-                max_memory_bytes: Some(memory_mib << 20),
-                quota: Vec::new(),
-                other_memory_bytes: 0,
-            };
-            let volume = Volume {
-                total_bytes: 30_000,
-                free_bytes: 0,
-            };
-            let limits = divide_limits(&limits, Some(volume), 3).ok()?;
-            limits.max_memory_bytes.zip(limits.max_wal_bytes)
-        };
-        assert_eq!(divided(640, None), Some((192 << 20, 6000)));
-        assert_eq!(divided(964, Some(7)), Some((300 << 20, 7)));
-        assert_eq!(divided(639, None), None);
-    }
-
-    #[test]
-    fn wildcard_address_becomes_loopback() {
-        let cases = [
-            ("0.0.0.0:1", "127.0.0.1:1"),
-            ("[::]:1", "127.0.0.1:1"),
-            ("[::1]:1", "[::1]:1"),
-            ("10.0.0.1:1", "10.0.0.1:1"),
-        ];
-        for (address, expected) in cases {
-            assert_eq!(
-                connectable_address(address.parse().unwrap()).to_string(),
-                expected
-            );
-        }
-    }
-}
+mod tests;

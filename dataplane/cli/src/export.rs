@@ -21,7 +21,7 @@ Prints the records and cursors as JSON lines, like `pyramid stream export`, but 
 store, also if they were trimmed or their stream was removed after --until. It only reads, so it is
 safe while the Writer is running. `pyramid stream append --import` restores them in another stream.
 
-To salvage the records that a recovery has left out, run the command with --epoch and --from-offset
+To salvage the records that a recovery has left out, run the command with --epoch and --from
 that `pyramid recover` and `pyramid verify` print.
 
 Exit codes:
@@ -46,7 +46,7 @@ pub(crate) struct Args {
 
     /// Print only the records that --epoch wrote from this offset on, and no cursors. This works until
     /// that epoch is discarded. STREAM may also be # and the id of the stream.
-    #[arg(long, value_name = "OFFSET", requires = "epoch", conflicts_with_all = ["until", "from_chunks"])]
+    #[arg(long = "from", value_name = "OFFSET", requires = "epoch", conflicts_with_all = ["until", "from_chunks"])]
     from_offset: Option<u64>,
 
     /// Print the records that are there, although objects are missing. The export names the gaps.
@@ -104,7 +104,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let exported = export(&bucket, options, &stream, output).await;
     if exported.is_err() && epoch.is_some() {
         print_notice(
-            "an abandoned history is whole only for a while; add the --from-offset that \
+            "an abandoned history is whole only for a while; add the --from that \
              `pyramid verify` prints to export the records that only it has",
         );
     }

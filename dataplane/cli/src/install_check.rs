@@ -36,11 +36,11 @@ use crate::output::{Output, OutputFormat, ignore_closed};
 #[command(after_help = "\
 Examples:
   pyramid install-check
-  pyramid install-check --wait 15m --round-trip
+  pyramid install-check --wait 15m
   pyramid install-check --output json | jq .fix
 
 Checks the CRDs, operator, webhook, certificate issuer, Writers and your RBAC permissions, as
-well as the streams, subscriptions and Pods in the namespace. Only --round-trip makes changes.
+well as the streams, subscriptions and Pods in the namespace. It changes nothing.
 Exits with code 3 if any check fails, and with 1 if the checks cannot run.")]
 pub(crate) struct Args {
     /// First wait up to this long, such as 15m, until the Writers of the namespace and of the
@@ -51,12 +51,12 @@ pub(crate) struct Args {
 
     /// If all other checks pass, create the Stream pyramid-install-check, append a record, read it
     /// and delete the Stream.
-    #[arg(long)]
+    #[arg(long, hide = true)]
     round_trip: bool,
 
     /// Require that pushers are injected in this namespace, instead of checking injection and the
     /// Pods in that of --namespace.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", hide = true)]
     injected_namespace: Option<String>,
 
     #[command(flatten)]
@@ -825,7 +825,7 @@ fn writer_fix(writer: &Writer, reason: &str, system: &str, enabled: &[String]) -
                 "kubectl describe pvc --selector app.kubernetes.io/instance={name} --namespace {namespace}"
             )
         }
-        (reasons::NO_LEADER | reasons::BOOTSTRAPPING | reasons::UPLOADS_FAILING, _) => {
+        (reasons::NO_LEADER | reasons::STARTING | reasons::UPLOADS_FAILING, _) => {
             writer_logs_command(&namespace, &name)
         }
         _ => format!("kubectl describe pwr {name} --namespace {namespace}"),

@@ -109,10 +109,6 @@ struct InstallArgs {
     /// Local path of the Writer's key file. Default: the key file of `pyramid dev`.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
     kek_file: Option<PathBuf>,
-
-    /// Return immediately instead of waiting until all streams use the new key.
-    #[arg(long)]
-    no_wait: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -245,11 +241,7 @@ async fn install(
     connection: connection::Args,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let InstallArgs {
-        new_file,
-        kek_file,
-        no_wait,
-    } = args;
+    let InstallArgs { new_file, kek_file } = args;
     let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
     // Check first that the Writer uses this file, to avoid modifying the wrong one.
     let mut admin = connection.target()?.admin().await?;
@@ -266,10 +258,6 @@ async fn install(
     }
     let json = json!({ "id": id, "kek_file": path.to_string() });
     let installed = format!("installed key {id} in {path}");
-    if no_wait {
-        let text = format!("{installed}; track the rotation with `pyramid keys status`");
-        return output.print(&text, &json);
-    }
     let mut source = KeySource::Writer(Box::new(admin));
     let keys = wait(&mut source, &installed, |keys| pending_step(&id, keys)).await?;
     let mut parts = vec![installed, "it protects all new records".to_owned()];

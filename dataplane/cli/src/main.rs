@@ -22,6 +22,9 @@ mod cluster;
 mod cluster;
 mod connection;
 mod console;
+#[cfg(test)]
+#[cfg(feature = "kubernetes")]
+mod default_tests;
 mod dev;
 mod dev_dir;
 mod discard;
@@ -29,6 +32,7 @@ mod drain;
 mod exit;
 mod export;
 mod export_file;
+mod help;
 #[cfg(feature = "kubernetes")]
 mod install_check;
 mod keys;
@@ -44,7 +48,7 @@ mod verify;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use pyramid_runtime::threads;
 
@@ -137,8 +141,15 @@ enum Command {
     Completion(CompletionArgs),
 }
 
+fn parser() -> clap::Command {
+    help::hide_unused_flags(Args::command())
+}
+
 fn main() -> ExitCode {
-    let Args { command, output } = Args::parse();
+    let Args { command, output } = parser()
+        .try_get_matches()
+        .and_then(|matches| Args::from_arg_matches(&matches))
+        .unwrap_or_else(|error| help::explain_early_flag(error, std::env::args_os().nth(1)).exit());
     let mut output = Output::new(output);
     let runtime = match threads::runtime(threads::WRITER_CORES_MAX) {
         Ok(runtime) => runtime,
@@ -219,7 +230,7 @@ struct CompletionArgs {
 /// Prints the completion script, regardless of `--output`.
 fn print_completion(args: &CompletionArgs, output: &mut Output) -> anyhow::Result<()> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Args::command(), "pyramid", &mut script);
+    clap_complete::generate(args.shell, &mut parser(), "pyramid", &mut script);
     let script = String::from_utf8(script)?;
     script
         .trim_end()

@@ -211,6 +211,23 @@ pub(crate) async fn confirm(question: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Warns that removing `stream` drops its pending erasure. Fails with `--yes`, because a script
+/// would not see the warning.
+pub(crate) fn guard_pending_erasure(stream: &str, yes: bool) -> anyhow::Result<()> {
+    let risk = format!(
+        "an erasure in {stream} is pending, and a removal can leave the erased records on the \
+         Writer's volumes"
+    );
+    ensure!(
+        !yes,
+        "nothing was changed: {risk}; wait until `pyramid stream erasures {}` shows that it is \
+         complete, or confirm on a terminal without --yes",
+        shell_quote(stream)
+    );
+    print_notice(&format!("warning: {risk}"));
+    Ok(())
+}
+
 /// Explains how to get back the records of a trim or a removal. `stream` is the full name.
 pub(crate) fn undo_hint(stream: &str) -> String {
     // A name that starts with a dash must not be taken for a flag.

@@ -69,7 +69,7 @@ pub(crate) struct Args {
 
     /// Size of the new log's segments. Start the Writer with the same value.
     #[arg(long, env = "PYRAMID_SEGMENT_BYTES", default_value_t = SEGMENT_BYTES, value_name = "SIZE",
-        value_parser = parse_segment_bytes)]
+        value_parser = parse_segment_bytes, hide = true)]
     segment_bytes: u64,
 
     /// Recover even if the old Writer is still running. The old Writer stops within seconds, and
@@ -425,8 +425,7 @@ fn to_text(report: &RecoveryReport, names: &ObjectNames, next: Option<&str>) -> 
         lines.extend([
             "Retention and the deletion of old objects stay off for the orphan age, a day by default."
                 .to_owned(),
-            "Start `pyramid-writer` on this data directory, with the same object store, keys \
-             and --segment-bytes."
+            "Start `pyramid-writer` on this data directory, with the same object store and keys."
                 .to_owned(),
             format!("Or start a local Writer: {next}"),
         ]);

@@ -83,8 +83,9 @@ enum Command {
     /// List, set and remove the producer cursors of a stream.
     #[command(subcommand)]
     Cursor(cursor::Command),
-    /// Remove a producer name, or all of them, to free the Writer's memory.
-    RemoveProducer(producer::RemoveArgs),
+    /// Manage the producer names of a stream.
+    #[command(subcommand)]
+    Producer(producer::Command),
     /// Remove a stream and its records.
     #[command(visible_alias = "rm")]
     Remove(control::RemoveArgs),
@@ -110,7 +111,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Grant(args) => permissions::grant(args, backend, output).await,
         Command::Revoke(args) => permissions::revoke(args, backend, output).await,
         Command::Cursor(command) => Box::pin(cursor::run(command, backend, output)).await,
-        Command::RemoveProducer(args) => producer::remove(args, backend, output).await,
+        Command::Producer(producer::Command::Remove(args)) => {
+            producer::remove(args, backend, output).await
+        }
         Command::Remove(args) => control::remove(args, backend, output).await,
     }
 }

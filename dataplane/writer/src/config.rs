@@ -282,7 +282,7 @@ pub struct LimitArgs {
     /// Size of a write-ahead log segment. Must be a multiple of 4096 between 16MiB and 1GiB. Cannot
     /// be changed for an existing data directory.
     #[arg(long, env = "PYRAMID_SEGMENT_BYTES", default_value_t = SEGMENT_BYTES, value_name = "SIZE",
-        value_parser = parse_segment_bytes)]
+        value_parser = parse_segment_bytes, hide = true)]
     pub segment_bytes: u64,
 
     /// Memory limit of this process, such as 512MiB or 2GB. Default: the cgroup limit, or else the
@@ -323,7 +323,7 @@ pub struct DeletionArgs {
     /// Minimum age at which orphaned objects, left over from failed uploads, are deleted. For the
     /// same time after a recovery, retention is off and no chunk is deleted.
     #[arg(long, env = "PYRAMID_ORPHAN_AGE", default_value = "1d", value_name = "DURATION",
-        value_parser = duration::within(Duration::ZERO..=Duration::MAX))]
+        value_parser = duration::within(Duration::ZERO..=Duration::MAX), hide = true)]
     pub orphan_age: Duration,
 }
 

@@ -4,7 +4,7 @@ services:
     command:
       - dev
       - --data-dir=/data
-      - --filename=/manifests/manifests.yaml
+      - --file=/manifests/manifests.yaml
       - --expose
       - --local-listen=0.0.0.0:7410
       - --allow-host=pyramid

@@ -37,7 +37,7 @@ leader() { grep '"role":"leader"' replicas.json | number "$1"; }
 step "1. Start an application with an empty SQLite table, three replicas and a pusher"
 start_pyramid --replicas 3
 mkfifo input
-"$pyramid" stream append orders --jsonl --producer shop <input >producer.out 2>producer.log &
+"$pyramid" stream append orders --format jsonl --producer shop <input >producer.out 2>producer.log &
 producer=$!
 exec 3>input
 send_until "delivering the first order" has_more_than 0

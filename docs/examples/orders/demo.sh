@@ -23,7 +23,7 @@ step "2. Append $total orders, and kill -9 the application while pushes are in f
 for ((n = 0; n < repeat; n++)); do
     # Pause the application, so that a push is guaranteed to be in flight when it is killed.
     ((n != repeat / 2)) || kill -STOP "$application"
-    "$pyramid" stream append orders --file "$file" --jsonl
+    "$pyramid" stream append orders --file "$file" --format jsonl
     if ((n == repeat / 2)); then
         appended=$(next_offset)
         kill_application

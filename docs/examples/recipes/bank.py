@@ -47,6 +47,16 @@ def parse_event(record):
     return event | {"account": record["key"]}
 
 
+def check_complete(push):
+    """Commands rely on the position to cover every earlier event, so refuse a push that would break that."""
+    if len(push["positions"]) > 1:
+        raise RuntimeError("this projection cannot be split; create its subscription again without shards")
+    if push.get("omitted"):
+        raise RuntimeError("this projection needs every event; undo the skip or the move with `pyramid sub unskip`")
+    if not push["base"] and not push["next"].endswith(":0"):
+        raise RuntimeError("this projection needs the first events; start at Earliest, or from a backup if they are trimmed")
+
+
 @pushes.post("/")
 def project(push: dict, request: Request):
     if "Origin" in request.headers:
@@ -57,6 +67,7 @@ def project(push: dict, request: Request):
         matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
         if not matched:
             return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
+        check_complete(push)
         events = [parse_event(record) for record in push["records"]]
         # psycopg sends each of these as one batch.
         db.cursor().executemany(ADD, events)

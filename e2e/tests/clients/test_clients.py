@@ -221,7 +221,7 @@ class Readers(ClientTestCase):
         self.until("the record arrives", lambda: "during the break" in printed())
 
     def test_eventsource_survives_an_outage_of_the_writer(self):
-        self.pyramid("certificate", "issue", "--identity=app", "--out=tls-app")
+        self.pyramid("certificate", "issue", "--identity=app", "--out-dir=tls-app")
         self.pyramid("stream", "grant", "orders", "--read=app")
         self.pyramid("sub", "apply", "work", "--stream=orders", "--attach=app")
         self.start("pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=tls-app", "--store-dir=.pyramid/objects", "--pod-name=p",

@@ -25,6 +25,8 @@ mod faults;
 mod first_day;
 mod host_programs;
 mod http;
+mod kafka;
+mod ledger;
 mod mesh;
 mod metrics;
 mod on_call;
@@ -67,7 +69,7 @@ const REMOTE_NAMESPACE: &str = "elsewhere";
 /// minutes before it expires.
 const CHART_VALUES: &str = "--set writer.chunkURLLifetimeSeconds=5 \
                       --set operator.statusIntervalSeconds=5 \
-                      --set pki.writerLifetimeSeconds=420 --set pki.operatorLifetimeSeconds=360 \
+                      --set pki.writerLifetimeSeconds=420 \
                       --set pki.podLifetimeSeconds=360";
 
 /// The scenarios that share the default Writer need only one replica, which saves CPU time. They
@@ -178,6 +180,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         mesh::prepended_proxy_starts_first,
         mesh::appended_proxy_starts_last,
         #[smoke] http::curl_appends_and_a_handler_receives,
+        kafka::annotated_pod_produces_with_a_kafka_client,
         cli::cli_needs_only_a_kubeconfig,
         erasure::only_a_manager_erases_a_customer,
         shop::lost_database_is_refilled_from_bucket,

@@ -142,7 +142,7 @@ class Api(TestCase):
         self.assertEqual(self.api.post(init, params={"resume": producer["Pyramid-Producer"]}).json()["next_sequence"], 1)
         self.assert_problem(self.append("d", producer | {"Pyramid-Sequence": "1"}), 409, "PRODUCER_FENCED")
         self.assert_problem(self.api.post(init, params={"resume": "7"}), 400, "INVALID")
-        self.pyramid("stream", "remove-producer", "orders", "shop", "--yes")
+        self.pyramid("stream", "producer", "remove", "orders", "shop", "--yes")
         self.assert_problem(self.api.post(init), 404, "UNKNOWN_PRODUCER")
         self.assertIn("?allow_restart=true", self.api.post(init).json()["detail"])
         self.assertEqual(self.api.post(init, params={"allow_restart": "true"}).json()["next_sequence"], 0)

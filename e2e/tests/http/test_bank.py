@@ -10,6 +10,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby
 from pathlib import Path
+from types import SimpleNamespace
 
 import psycopg
 
@@ -118,6 +119,19 @@ class Bank(TestCase):
         self.assertCountEqual(written, [(it, self.events[it]) for it, is_done in self.outcomes.items() if is_done])
         self.assertEqual(balances.total(), len(ACCOUNTS) * OPENING_CENTS + 5)
         self.assertEqual(dict(self.db.execute("SELECT * FROM balances").fetchall()), dict(balances))
+
+    def test_projection_refuses_an_incomplete_history(self):
+        bank = runpy.run_path(RECIPES / "bank.py")
+        self.addCleanup(bank["pool"].close)
+        self.addCleanup(bank["pyramid"].close)
+        first = {"cursor": "s:a", "base": None, "next": "1:0:0", "positions": {"s:a": "1:0:0"}, "records": [], "timeout_ms": 600_000}
+        for error, change in [
+            ("cannot be split", {"positions": {"s:a": "1:0:9007199254740002", "s:a#0/2": "1:0:0", "s:a#1/2": "1:0:0"}}),
+            ("needs every event", {"omitted": {"cause": "skipped", "position": "1:0:0"}}),
+            ("needs the first events", {"next": "1:0:10", "positions": {"s:a": "1:0:10"}}),
+        ]:
+            self.assertRaisesRegex(RuntimeError, error, bank["project"], first | change, SimpleNamespace(headers={}))
+        self.assertEqual(self.db.execute("SELECT * FROM pyramid_positions").fetchall(), [])
 
     def test_bank(self):
         self.open_accounts()

@@ -194,10 +194,10 @@ class Pages(ConsoleTestCase):
         expect(self.main.locator("h2")).to_have_text(["dev-orders retrying", "absent no pusher"])
         cause = self.main.locator("p", has_text="The application fails on record 3 of orders")
         expect(cause.locator("strong")).to_have_text(re.compile(r'^the application .*500.*never"}[^`]*$'))
-        for text in ["An outage of your database", "skip dev-orders --stream=orders --offset=3", "--to-offset", "pass --subscribe"]:
+        for text in ["An outage of your database", "skip dev-orders --stream=orders --offset=3", "--to", "pass --subscribe"]:
             self.shows(text)
         self.screenshot("failing", full_page=True)
-        self.pyramid("sub", "skip", "dev-orders", "--stream=orders", "--offset=3", "--to-offset=5", "--reason=INC-18", "--yes")
+        self.pyramid("sub", "skip", "dev-orders", "--stream=orders", "--offset=3", "--to=5", "--reason=INC-18", "--yes")
         self.shows("Skips 2 records of orders at offsets 3 to 4: INC-18")
         self.shows(re.compile("rejected record 6 of orders: no; never; the record was not parked.*a retry parks as many again"))
         self.screenshot("limit", full_page=True)

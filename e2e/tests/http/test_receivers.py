@@ -39,7 +39,7 @@ class Receivers(TestCase):
         events.append(self.append("honey"))
         assert_received(events)
 
-        self.pyramid("sub", "replay", "dev-orders", "--from-offset=1", "--yes")
+        self.pyramid("sub", "replay", "dev-orders", "--from=1", "--yes")
         assert_received(events + events[1:] + [self.append("mint")])
 
     def test_flask_route(self):

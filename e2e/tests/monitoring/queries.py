@@ -234,7 +234,7 @@ def scale_from_zero(run, programs, dev, prometheus):
         run.until(f"lag {lag} with the alerts {firing}", is_reached)
         print(f"KEDA sees a lag of {lag}; firing: {sorted(firing)}")
 
-    issued = pyramid("certificate", "issue", "--ca-dir", "data", "--identity", "keda", "--out", "keda")
+    issued = pyramid("certificate", "issue", "--ca-dir", "data", "--identity", "keda", "--out-dir", "keda")
     identity = re.search("spiffe://[^ ;,\n]+", issued)
     pyramid("stream", "create", stream, "--read", identity.group())
     pyramid("sub", "apply", name, "--stream", stream, "--attach", identity.group())
@@ -242,7 +242,7 @@ def scale_from_zero(run, programs, dev, prometheus):
     pyramid("stream", "append", stream, "tea")
     expect(1, alerts)
     run.start("pusher", programs / "pyramid-pusher", "--writer", dev["writer"], "--tls", "keda",
-              "--subscriptions", name, "--app-port", run.line("application").strip().rsplit(":")[-1],
+              "--subscriptions", name + "=" + run.line("application").strip().rsplit(":")[-1],
               "--local-listen", f"{LOOPBACK}:0", "--ops-listen", f"{LOOPBACK}:0", "--store-dir", "data/objects")
     expect(0, set())
     pusher = run.processes.pop()

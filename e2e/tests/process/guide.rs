@@ -82,6 +82,7 @@ pub(crate) async fn run_script(script: &str) -> String {
     ]);
     shell
         .current_dir(dir.join(""))
+        .env("PYRAMID_SEGMENT_BYTES", "16MiB")
         .stdin(Stdio::null())
         .kill_on_drop(true);
     // Files show how far the script got if it hangs.

@@ -50,7 +50,7 @@ start_application first.db
 pyramid dev --replicas 3 --segment-bytes 16MiB >dev.log 2>&1 &
 wait_for pyramid stream create orders
 pyramid stream create orders-parked
-billing=$(pyramid certificate issue --identity billing --out tls-billing | grep -o 'spiffe://[^ ;,]*')
+billing=$(pyramid certificate issue --identity billing --out-dir tls-billing | grep -o 'spiffe://[^ ;,]*')
 pyramid stream grant orders --read $billing
 pyramid stream grant orders-parked --append $billing
 pyramid sub apply billing --stream orders --attach $billing

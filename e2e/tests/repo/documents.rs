@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::process::Command;
 
 use crate::{RepoFile, assert_no_problems, checkout};
 
@@ -102,6 +103,60 @@ fn embedded_code_matches_its_source() {
         printed, 6,
         "the number of files that documents print after {EMBED_MARKER:?}"
     );
+}
+
+/// The pages and directories whose steps a user follows.
+const PROCEDURES: [&str; 8] = [
+    "docs/examples/",
+    "docs/guides/",
+    "docs/reference/alerts.md",
+    "docs/reference/conditions.md",
+    "docs/reference/errors.md",
+    "docs/reference/recovery.md",
+    "docs/start/",
+    "helm/",
+];
+
+/// The storage formats are the subject of this example.
+const CHUNK_READER: &str = "docs/examples/chunk-reader/";
+
+#[test]
+fn procedures_do_not_link_to_internals() {
+    let files = checkout();
+    let mut problems = Vec::new();
+    for prefix in PROCEDURES {
+        let pages: Vec<_> = files
+            .iter()
+            .filter(|file| file.path.starts_with(prefix) && !file.path.starts_with(CHUNK_READER))
+            .collect();
+        assert!(!pages.is_empty(), "{prefix} does not exist");
+        for page in pages {
+            for (number, line) in (1..).zip(page.text().lines()) {
+                if line.contains("/internals/") || line.contains("/decisions/") {
+                    problems.push(format!(
+                        "{}:{number} links to Internals; move what it needs to Guides or Reference",
+                        page.path
+                    ));
+                }
+            }
+        }
+    }
+    assert_no_problems(&problems);
+}
+
+#[test]
+fn rotation_installs_no_key_if_its_file_is_missing() {
+    let guide = include_str!("../../../docs/guides/rotate-keys.md");
+    let mut blocks = guide.split("```").filter_map(|it| it.strip_prefix("sh\n"));
+    let block = blocks.find(|it| it.contains("patch secret")).unwrap();
+    let script = format!("kubectl() {{ echo \"$1\"; }}\n{block}");
+    let output = Command::new("bash")
+        .args(["-c", &script])
+        .env("BACKUP", "/nonexistent")
+        .output()
+        .unwrap();
+    assert!(!String::from_utf8_lossy(&output.stdout).contains("patch"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("/nonexistent/kek/2"));
 }
 
 const ERRORS_PAGE: &str = "docs/reference/errors.md";

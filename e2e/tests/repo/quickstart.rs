@@ -1,4 +1,4 @@
-//! Rules for the Dockerfile and the example manifests that the local cluster cannot check.
+//! Rules for the Dockerfile, the release and the examples that the local cluster cannot check.
 
 use std::fs;
 use std::path::Path;
@@ -41,6 +41,14 @@ fn docker_context_has_the_crates_and_cargo_config() {
             .any(|prefix| Path::new(path).starts_with(prefix));
         assert!(is_included, "add !{path} to .dockerignore");
     }
+}
+
+/// Any job of a run can upload an artifact under any name, but cannot choose its id.
+#[test]
+fn release_publishes_only_the_artifacts_of_its_builds() {
+    let workflow = read(".github/workflows/release.yml");
+    assert!(between(&workflow, "artifact-ids: ", ',').contains("needs.build.outputs"));
+    assert!(!workflow.contains("pattern:"));
 }
 
 #[test]

@@ -151,14 +151,9 @@ impl Installation {
             "--writer",
             &writer.address().to_string(),
             "--subscriptions",
-            SUBSCRIPTION,
+            &format!("{SUBSCRIPTION}={port}"),
         ])
-        .args([
-            "--ops-listen",
-            "127.0.0.1:0",
-            "--app-port",
-            &port.to_string(),
-        ])
+        .args(["--ops-listen", "127.0.0.1:0"])
         .flags([(
             "--local-listen",
             format!("127.0.0.1:{}", free_port().unwrap()),

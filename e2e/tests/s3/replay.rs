@@ -190,14 +190,9 @@ async fn replay_bypasses_the_writer() {
         "--writer",
         &between.address().to_string(),
         "--subscriptions",
-        "replay",
+        &format!("replay={port}"),
     ])
-    .args([
-        "--ops-listen",
-        "127.0.0.1:0",
-        "--app-port",
-        &port.to_string(),
-    ])
+    .args(["--ops-listen", "127.0.0.1:0"])
     .flags([(
         "--local-listen",
         format!("127.0.0.1:{}", free_port().unwrap()),

@@ -1,7 +1,7 @@
 """Lists the promised names that have no schema, as lines of the form `SUBJECT: NAME NAME`.
 
 Most come from the reference pages, so that no program has to be built. `make test` checks that the
-generated pages are current.
+generated pages are current. Hidden commands and flags are not on them, and so are not promised.
 """
 
 import re
@@ -9,6 +9,7 @@ import sys
 
 # docs/reference/compatibility.md does not promise these.
 UNPROMISED_COMMAND = "pyramid bench"
+PREVIEW = re.compile("kafka", re.IGNORECASE)
 UNPROMISED_ANNOTATIONS = {"pyramid.dev/cluster-id", "pyramid.dev/injected-by", "pyramid.dev/root-state"}
 
 SOURCES = {
@@ -27,7 +28,10 @@ def read(root):
         found = dict(find((root / source).read_text("utf-8")))
         if not found:
             sys.exit(f"no names found in {source}; if its format has changed, update e2e/tools/compatibility/names.py")
-        lines += [" ".join([f"{subject}:", *sorted(set(names))]) + "\n" for subject, names in found.items()]
+        for subject, names in found.items():
+            if not PREVIEW.search(subject):
+                promised = {name for name in names if not PREVIEW.search(name)}
+                lines.append(" ".join([f"{subject}:", *sorted(promised)]) + "\n")
     return "".join(sorted(lines)).encode()
 
 
@@ -61,13 +65,16 @@ def commands(page):
         shared = [texts[group] for group in re.findall(r"\[(\w+ options)\]\(#", text)]
         shared += [texts["`pyramid`"]] if command.startswith("pyramid ") else []
         aliases = re.findall(r"(?m)^- \[`.*\[alias(?:es)?: (.+?)\]", text)
-        yield f"command {command}", [*options("".join([text, *shared])), *", ".join(aliases).replace(",", "").split()]
+        hidden = re.findall(r"--[\w-]+", "".join(re.findall(r"(?m)^The command also .*, but does not use (.*)", text)))
+        yield f"command {command}", [*options("".join([text, *shared]), hidden), *", ".join(aliases).replace(",", "").split()]
 
 
-def options(text):
-    """Yields each flag, its other spellings, its environment variable and its possible values."""
+def options(text, hidden):
+    """Yields each visible flag, its other spellings, its environment variable and its possible values."""
     for usage, rest in re.findall(r"(?m)^- \*\*`(.+?)`\*\*(.*(?:\n  .*)*)", text):
         flags = re.findall(r"(?<![\w-])--?\w[\w-]*", usage)
+        if any(it in hidden for it in flags):
+            continue
         yield from flags
         for aliases in re.findall(r"Alias(?:es)?: `(.+?)`", rest):
             yield from aliases.split(", ")

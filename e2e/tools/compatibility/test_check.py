@@ -11,7 +11,7 @@ from pathlib import Path
 
 import names
 import schemas
-from check import INTERFACES, ROOT
+from check import INTERFACES, ROOT, announced, is_removable
 
 PROTOS = "dataplane/protocol/proto"
 SOURCES = ["Cargo.toml", PROTOS, "docs/openapi.yaml", "helm/pyramid/crds", "helm/pyramid/values.schema.json", *names.SOURCES.values()]
@@ -95,6 +95,7 @@ NAME_CASES = [
     (CLI, "### `pyramid stream trim`", "### `pyramid stream cut`", "pyramid stream trim: removed"),
     (CLI, r"\*\*`--kubeconfig", "**`--config", "pyramid stream read: --kubeconfig removed"),
     (CLI, r"(?s)(## `pyramid-pusher`.*?)`PYRAMID_WRITER`", r"\1`OTHER`", "pyramid-pusher: PYRAMID_WRITER removed"),
+    (CLI, "does not use `--admin`", "does not use `--admin` or `--tls`", "PYRAMID_TLS removed"),
     (CLI, "  - `json`", "  - `yaml`", "--output=json removed"),
     (METRICS, r"Stable\.\n", "Diagnostic.\n", ": removed"),
     (METRICS, r"Labels: `\w+`(?=.* Stable\.)", "Labels: `other`", "label="),
@@ -103,6 +104,8 @@ NAME_CASES = [
     (names.SOURCES["conditions"], '&str = "Ready"', '&str = "Other"', "Ready: removed"),
     (CLI, r"- \*\*`--kubeconfig", r"- **`--added`**: Added.\n\g<0>", HARMLESS),
     (CLI, r"### `pyramid bench \w+`", "### `pyramid bench other`", HARMLESS),
+    (CLI, r"- \*\*`--kafka.*\n", "", HARMLESS),
+    (names.SOURCES["annotations"], r"\| `pyramid.dev/kafka.*\n", "", HARMLESS),
     (METRICS, r"Type: \w+\. Diagnostic\.", "Type: other. Diagnostic.", HARMLESS),
 ]
 
@@ -188,6 +191,7 @@ class Changes(unittest.TestCase):
             self.assertIn(text, result.stdout + result.stderr)
 
         run(1, "no baseline")
+        (here / "deprecated.txt").write_text("alert Old: removed\nHTTP *\n")
         (self.root / "Cargo.toml").write_text('version = "1.0.0"\n')
         run(0, "wrote e2e/tools/compatibility/1.0.0", "--freeze")
         run(1, "1.0.0 exists", "--freeze")
@@ -198,6 +202,50 @@ class Changes(unittest.TestCase):
         run(0, "no breaking changes since 0.9.0, 1.0.0")
         shutil.rmtree(here / "0.9.0")
         run(1, "match no change")
+
+        # Two minor versions have deprecated an alert and a part of the HTTP API.
+        (here / "harmless.txt").write_text("")
+        (here / "1.0.0/names.txt").write_text("alert Old:\n")
+        api = here / "1.0.0/openapi.yaml"
+        api.write_text(with_value(api.read_text(), f"{TYPES} Old", STRING))
+        shutil.copytree(here / "1.0.0", here / "0.9.0")
+        run(1, "since 0.9.0: HTTP schema Old: removed\n\nThese changes break")
+
+
+class Deprecation(unittest.TestCase):
+    def test_removal_needs_two_minor_versions_with_a_warning(self):
+        change = "command pyramid dev: --old removed"
+        # The releases that have the flag, those that deprecate it, the current version, and the verdict.
+        for present, warning, version, is_allowed in [
+            ("0.1.0 0.2.0 0.3.0", "0.2.0 0.3.0", "0.4.0", True),
+            # The version is raised only at the next release.
+            ("0.2.0 0.3.0", "0.2.0 0.3.0", "0.3.0", True),
+            ("0.9.0 0.10.0", "0.9.0 0.10.0", "1.0.0", True),
+            ("0.2.0 0.3.0", "0.2.0 0.3.0", "0.4.1", True),
+            ("0.2.0 0.3.0", "", "0.4.0", False),
+            ("0.2.0 0.3.0", "0.3.0", "0.4.0", False),
+            ("0.2.0 0.2.1", "0.2.0 0.2.1", "0.3.0", False),
+            ("0.2.0", "0.2.0 0.3.0", "0.3.0", False),
+            ("0.1.0 0.2.0 0.3.0", "0.1.0 0.2.0 0.3.0", "0.3.1", False),
+            # The warning was withdrawn.
+            ("0.1.0 0.2.0 0.3.0", "0.1.0 0.2.0", "0.3.1", False),
+            ("0.1.0 0.2.0 0.3.0", "0.1.0 0.2.0", "0.4.0", False),
+            ("0.1.0 0.2.0 0.3.0", "0.1.0 0.3.0", "0.4.0", False),
+        ]:
+            with self.subTest(present=present, warning=warning, version=version):
+                changes = dict.fromkeys([change, "command pyramid dev: --other removed"], present.split())
+                deprecations = dict.fromkeys(present.split(), set()) | dict.fromkeys(warning.split(), {"command *: --old removed"})
+                self.assertEqual(announced(changes, deprecations, version), {change} if is_allowed else set())
+
+    def test_old_pattern_does_not_cover_a_later_name(self):
+        changes = {"alert A: removed": ["0.1.0", "0.2.0"], "alert B: removed": ["0.3.0"]}
+        deprecations = {"0.1.0": {"alert *"}, "0.2.0": {"alert *"}, "0.3.0": set()}
+        self.assertEqual(announced(changes, deprecations, "0.4.0"), {"alert A: removed"})
+
+    def test_only_internal_calls_can_leave_the_protos(self):
+        files = ["v1/admin", "v1/raft", "v1/local", "v1/types", "stored/v1/stored"]
+        removable = [it for it in files if is_removable("protos.binpb", f"pyramid/{it}.proto: deleted")]
+        self.assertEqual(removable, ["v1/admin", "v1/raft"])
 
 
 if __name__ == "__main__":

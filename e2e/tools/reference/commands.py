@@ -100,13 +100,15 @@ def section(command, shared):
     yield fence("text", command.usage)
     yield bullets(f"{link(code(it), f'{name} {it}')}: {sentence(about)}" for it, about in command.subcommands.items())
     yield from epilogue(command.epilogue)
-    inherited = [group for group, options in command.groups.items() if shared.get(group) == options]
+    inherited = [group for group, options in command.groups.items() if group in shared and set(options) <= set(shared[group])]
     for group, options in command.groups.items():
         if options and group not in inherited:
             yield f"**{group}**"
             yield bullets(options)
     if inherited and not command.subcommands:
-        yield f"The command also accepts the {' and the '.join(link(it, it) for it in inherited)}."
+        unused = [re.search(r"--[\w-]+", it)[0] for group in inherited for it in shared[group] if it not in command.groups[group]]
+        exception = f", but does not use {alternatives(map(code, unused))}" if unused else ""
+        yield f"The command also accepts the {' and the '.join(link(it, it) for it in inherited)}{exception}."
 
 
 def epilogue(text):

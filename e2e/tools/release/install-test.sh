@@ -50,6 +50,15 @@ start_registry
     PREBUILT="$programs" OUT="$dir/out"
 (cd "$dir/out/files" && sha256sum --check SHA256SUMS)
 
+step "Check that the digests to be signed are those of the tags"
+version=$(sed -n 's/^version: //p' helm/pyramid/Chart.yaml)
+for name in pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders charts/pyramid; do
+    digest=$(curl --silent --show-error --fail "http://$address/v2/pyramid/$name/manifests/$version" \
+        --header 'Accept: application/vnd.docker.distribution.manifest.list.v2+json' \
+        --header 'Accept: application/vnd.oci.image.manifest.v1+json' | sha256sum)
+    grep -xF "${digest%% *}  $registry/$name" "$dir/out/files/DIGESTS" || fail "DIGESTS lacks the digest of $name"
+done
+
 step "Start the cluster"
 e2e/tools/cluster/images.sh "$programs" "$dir/preloaded" pause seaweedfs
 exports=$(PYRAMID_IMAGES=$dir/preloaded "$launcher" up --state "$dir/cluster")

@@ -77,6 +77,12 @@ checksums() {
     sha256sum pyramid-* | tee SHA256SUMS
 }
 
+# record_digest NAME DIGEST. The list has the format of sha256sum, in which the workflow signs it.
+record_digest() {
+    [[ $2 =~ ^sha256:[0-9a-f]{64}$ ]] || fail "the push of $1 reported \"$2\" instead of a digest; push again"
+    echo "${2#sha256:}  $REGISTRY/$1" >>"$scratch/DIGESTS"
+}
+
 # push ARCHS IMAGES. The chart is last, so that it never names an image that is missing.
 push() {
     local image arch archive verify=true plain=false
@@ -101,9 +107,12 @@ push() {
         "${buildah[@]}" manifest push --quiet --all --format v2s2 --tls-verify="$verify" \
             --digestfile "$scratch/digest" "$image" "docker://$REGISTRY/$image:$version"
         echo "pushed $REGISTRY/$image:$version@$(cat "$scratch/digest") for $1"
+        record_digest "$image" "$(cat "$scratch/digest")"
     done
     # The image of the CLI has the same name as the chart, so the chart has its own path.
-    .tools/helm push --plain-http="$plain" "$chart" "oci://$REGISTRY/charts"
+    .tools/helm push --plain-http="$plain" "$chart" "oci://$REGISTRY/charts" 2>&1 | tee "$scratch/pushed"
+    record_digest charts/pyramid "$(sed -n 's/^Digest: //p' "$scratch/pushed")"
+    mv "$scratch/DIGESTS" "$files"
 }
 
 case ${1:-} in

@@ -1,20 +1,20 @@
 # Overrides every default, except for the switches that bare.yaml covers, one of tag and digest per
 # image, and the resources that are not listed here.
 commonLabels: {team: platform}
-image: {registry: "registry.example.com:5000/pyramid"}
+image: {registry: "registry.example.com:5000/pyramid", pullPolicy: Always}
 imagePullSecrets: [{name: registry}, {name: mirror}]
 writer:
-  image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", pullPolicy: Always}
+  image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}
   podSecurityContext: {fsGroup: null, fsGroupChangePolicy: null, supplementalGroups: [1000]}
   chunkURLLifetimeSeconds: 60
   featureLevelDelaySeconds: 0
 pusher:
-  image: {tag: 0.1.1, pullPolicy: Never}
+  image: {tag: 0.1.1}
   imagePullSecrets: [{name: registry}]
   logLevel: debug
   resources: {requests: {cpu: 1}, limits: {cpu: 2, memory: 64Mi}}
 operator:
-  image: {tag: 0.1.1, pullPolicy: Always}
+  image: {tag: 0.1.1}
   serviceAccount: {annotations: {note: x}}
   replicas: 3
   logLevel: pyramid_operator=debug,warn
@@ -41,12 +41,12 @@ defaultWriter:
     chunks: {maxBytes: 16Mi, maxAgeSeconds: 600}
     allowedStreams: {from: Same}
     quotas: {default: {sharePercent: 25}, namespaces: [{name: shop, bytesPerSecond: 50Mi}]}
-injector: {failurePolicy: Ignore, timeoutSeconds: 10, excludedNamespaces: [legacy], enforce: false, caBundle: cm9vdAo=}
-pki: {trustDomain: acme.example, rootLifetimeSeconds: 7200, writerLifetimeSeconds: 600, operatorLifetimeSeconds: 360, podLifetimeSeconds: 360, userLifetimeSeconds: 360}
+injector: {failurePolicy: Ignore, timeoutSeconds: 10, excludedNamespaces: [legacy], caBundle: cm9vdAo=}
+pki: {trustDomain: acme.example, rootLifetimeSeconds: 7200, writerLifetimeSeconds: 600, podLifetimeSeconds: 360, userLifetimeSeconds: 360}
 clusterDomain: acme.local
 monitoring:
   podMonitor: {enabled: true, labels: {release: prometheus}}
   rules: {enabled: true, labels: {release: prometheus}, runbooks: "https://docs.example.com/runbooks"}
   dashboard: {enabled: true, labels: {grafana_dashboard: "2"}}
 networkPolicy: {apiServerPorts: [16443], apiServerCIDRs: ["10.0.0.1/32"], webhookFrom: [{ipBlock: {cidr: 10.0.0.0/24}}], dnsPorts: [5353], metricsFrom: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]}
-selfTest: {namespace: shop, image: {tag: 0.1.1, pullPolicy: Always}}
+selfTest: {namespace: shop, image: {tag: 0.1.1}}

@@ -1264,7 +1264,7 @@ spec:
                     x-kubernetes-list-type: map
                 type: object
               replicas:
-                default: 1
+                default: 3
                 description: "The number of replicas that store the log: 1, 3 or 5. With 3, appends continue while one replica is down, and with 5 while two are. It can be changed while the Writer serves."
                 format: int32
                 type: integer
@@ -1582,10 +1582,6 @@ spec:
                     items:
                       description: A recovered stream.
                       properties:
-                        firstOffset:
-                          description: The offset of the oldest recovered record.
-                          format: int64
-                          type: integer
                         loss:
                           description: A description of the known data loss. Unset if there is none.
                           type: string
@@ -1605,7 +1601,6 @@ spec:
                           format: int64
                           type: integer
                       required:
-                      - firstOffset
                       - name
                       - nextOffset
                       type: object

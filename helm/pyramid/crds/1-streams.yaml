@@ -99,7 +99,7 @@ spec:
                 description: >-
                   Determines what happens to the records when the Stream is deleted. Retain keeps
                   them and closes the stream for appends; a new Stream with the same name adopts
-                  them. Delete purges them from the Writer and the bucket after the recovery window.
+                  them. Delete erases them from the Writer and the bucket after the recovery window.
                 enum:
                 - Retain
                 - Delete
@@ -286,7 +286,7 @@ spec:
                 x-kubernetes-list-type: map
               erasure:
                 description: >-
-                  The progress of the erasures that are under way. It can lag, so only "pyramid
+                  The state of the erasures that are under way. It can lag, so only "pyramid
                   stream erasures" proves that one is complete.
                 properties:
                   message:
@@ -295,23 +295,9 @@ spec:
                   overdue:
                     description: Whether the erasure has taken longer than the documented bound.
                     type: boolean
-                  pendingRequests:
-                    description: >-
-                      The number of requests that are not complete. It can be 0 while repaired chunks
-                      are scanned.
-                    format: int64
-                    type: integer
-                  unscannedRecords:
-                    description: >-
-                      The number of records that the current pass has yet to scan, or else the next
-                      one.
-                    format: int64
-                    type: integer
                 required:
                 - message
                 - overdue
-                - pendingRequests
-                - unscannedRecords
                 type: object
               firstOffset:
                 description: The offset of the oldest retained record.

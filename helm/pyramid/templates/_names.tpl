@@ -154,7 +154,7 @@ trustDomain: {{ .Values.pki.trustDomain | quote }}
 {{- end }}
 clusterDomain: {{ .Values.clusterDomain | quote }}
 writerImage: {{ include "pyramid.image" (dict "root" . "name" "pyramid-writer" "image" .Values.writer.image) | quote }}
-writerPullPolicy: {{ .Values.writer.image.pullPolicy }}
+writerPullPolicy: {{ .Values.image.pullPolicy }}
 {{- $security := .Values.writer.podSecurityContext | default dict }}
 {{- /* OpenShift refuses the default group, and assigns one from the range of the namespace. */}}
 {{- if and (.Capabilities.APIVersions.Has "security.openshift.io/v1") (eq (int $security.fsGroup) 65532) }}
@@ -180,20 +180,19 @@ writerNetworkPolicy:
 writesWebhookBundle: {{ empty .Values.injector.caBundle }}
 pusher:
   image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-pusher" "image" .Values.pusher.image) | quote }}
-  pullPolicy: {{ .Values.pusher.image.pullPolicy }}
+  pullPolicy: {{ .Values.image.pullPolicy }}
   logLevel: {{ .Values.pusher.logLevel | quote }}
   extraEnv: {{ .Values.pusher.extraEnv | toJson }}
   resources:
     {{- toYaml .Values.pusher.resources | nindent 4 }}
   imagePullSecrets: {{ include "pyramid.secretNames" .Values.pusher.imagePullSecrets }}
 pki:
-  {{- $rootMin := max .Values.pki.operatorLifetimeSeconds .Values.pki.podLifetimeSeconds .Values.pki.userLifetimeSeconds | mul 10 | add 3600 }}
+  {{- $rootMin := max .Values.pki.podLifetimeSeconds .Values.pki.userLifetimeSeconds | mul 10 | add 3600 }}
   {{- if lt (int64 .Values.pki.rootLifetimeSeconds) $rootMin }}
   {{- fail (printf "pki.rootLifetimeSeconds must be at least %d, so that a rotation fits into its last third" $rootMin) }}
   {{- end }}
   rootLifetimeSeconds: {{ int64 .Values.pki.rootLifetimeSeconds }}
   writerLifetimeSeconds: {{ int64 .Values.pki.writerLifetimeSeconds }}
-  operatorLifetimeSeconds: {{ int64 .Values.pki.operatorLifetimeSeconds }}
   podLifetimeSeconds: {{ int64 .Values.pki.podLifetimeSeconds }}
   userLifetimeSeconds: {{ int64 .Values.pki.userLifetimeSeconds }}
 waits:

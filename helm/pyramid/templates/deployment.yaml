@@ -59,7 +59,7 @@ spec:
       containers:
         - name: operator
           image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.operator.image) | quote }}
-          imagePullPolicy: {{ .Values.operator.image.pullPolicy }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - --settings=/etc/pyramid/operator/settings.yaml
             - --webhook-listen=[::]:{{ include "pyramid.webhookPort" . }}

@@ -257,7 +257,7 @@ spec:
           # Every certificate is normally renewed before its last quarter.
           expr: >-
             pyramid_writer_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.writerLifetimeSeconds 4 }}
-            or pyramid_operator_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.operatorLifetimeSeconds 4 }}
+            or pyramid_operator_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.podLifetimeSeconds 4 }}
             or pyramid_pusher_certificate_not_after_timestamp_seconds - time() < {{ div .Values.pki.podLifetimeSeconds 4 }}
           for: 1h
           labels:

@@ -36,7 +36,7 @@ spec:
       containers:
         - name: check
           image: {{ include "pyramid.image" (dict "root" . "name" "pyramid-operator" "image" .Values.operator.image) | quote }}
-          imagePullPolicy: {{ .Values.operator.image.pullPolicy }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - --settings=/etc/pyramid/operator/settings.yaml
             - --pod-namespace={{ .Release.Namespace }}

@@ -1,5 +1,5 @@
 {{- /* With Ignore, a Pod may start without its pusher, which this policy would deny. */}}
-{{- if and .Values.injector.enabled .Values.injector.enforce (eq .Values.injector.failurePolicy "Fail") }}
+{{- if and .Values.injector.enabled (eq .Values.injector.failurePolicy "Fail") }}
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

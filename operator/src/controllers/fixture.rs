@@ -34,7 +34,8 @@ pub(super) fn object(kind: &str, name: &str, spec: &Value) -> Value {
 
 /// Returns the bootstrapped Writer `w` of a namespace.
 pub(super) fn writer_object(namespace: &str) -> Value {
-    let mut writer = object("Writer", "w", &json!({"objectStore": {"bucket": "abc"}}));
+    let spec = json!({"replicas": 1, "objectStore": {"bucket": "abc"}});
+    let mut writer = object("Writer", "w", &spec);
     writer["metadata"]["namespace"] = json!(namespace);
     writer["status"] = json!({
         "clusterID": "00112233445566778899aabbccddeeff",

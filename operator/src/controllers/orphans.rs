@@ -263,8 +263,8 @@ async fn clean_up_if_orphaned(
             let done = replica
                 .delete_stream(writer.cluster_id, &full_name, id)
                 .await;
-            let note = format!("Purged stream {full_name} ({id}) as requested by annotation");
-            (done, "StreamPurged", note)
+            let note = format!("Erased stream {full_name} ({id}) as requested by annotation");
+            (done, "StreamErased", note)
         }
         ObjectKind::Stream => {
             // After a recovery in a new cluster, the namespace may not have been created yet.

@@ -32,14 +32,12 @@ use crate::writer_client::AdminError;
 const STALLED_REASONS: &[&str] = &[
     reasons::CONFIG_MAP_FULL,
     reasons::INVALID_SPEC,
-    reasons::NAMESPACE_RECREATED,
+    reasons::NAMESPACE_NOT_APPROVED,
     reasons::NOT_ALLOWED_BY_WRITER,
-    reasons::OWNER_UNKNOWN,
     reasons::RECORDS_ON_OTHER_WRITER,
     reasons::REF_NOT_PERMITTED,
     reasons::REFUSED_BY_WRITER,
     reasons::STREAM_LOST,
-    reasons::MULTIPLE_WRITERS,
 ];
 
 /// The reason why a reconciliation failed. It is retried with backoff.

@@ -295,7 +295,7 @@ impl<'a> StreamReconciliation<'a> {
         self.is_purged = true;
         let note = "Deleted the stream; its objects leave the bucket after the recovery window";
         self.cache
-            .publish_event(self.stream, EventType::Normal, "StreamPurged", note)
+            .publish_event(self.stream, EventType::Normal, "StreamErased", note)
             .await;
         Ok(())
     }

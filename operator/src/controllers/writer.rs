@@ -712,10 +712,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn missing_leader_is_reported_while_applies_fail() {
         for code in [429, 500, 503] {
-            for (writer, reason) in [
-                (new_writer(), "Bootstrapping"),
-                (fixture::writer(), "NoLeader"),
-            ] {
+            for (writer, reason) in [(new_writer(), "Starting"), (fixture::writer(), "NoLeader")] {
                 let (reported, failed) = reconcile_with_failures(&writer, code).await;
                 let [status] = &*reported else {
                     panic!("{code}: {reported:?}")

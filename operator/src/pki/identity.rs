@@ -76,7 +76,7 @@ fn write(
         usage: LeafUsage::ServerAndClient,
         dns_names: vec![format!("{host}.{}", settings.cluster_domain), host],
         ip_addresses: Vec::new(),
-        lifetime: Duration::from_secs(settings.pki.operator_lifetime_seconds.into()),
+        lifetime: Duration::from_secs(settings.pki.pod_lifetime_seconds.into()),
     };
     let issued: IssuedCertificate = trust
         .authority

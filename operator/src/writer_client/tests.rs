@@ -10,6 +10,7 @@ use pyramid_protocol::pb::v1::admin_server::{Admin, AdminServer};
 use pyramid_runtime::net::{AcceptedConnection, BoxIo, Peer};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Request;
 

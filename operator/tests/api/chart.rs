@@ -3,7 +3,8 @@
 
 use std::process::Command;
 
-use pyramid_operator::settings::Settings;
+use pyramid_crds::writer::WriterSpec;
+use pyramid_operator::settings::{PkiSettings, Settings, TimingSettings};
 use serde_json::{Value, json};
 
 const HELM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../.tools/helm");
@@ -267,10 +268,10 @@ fn notes_warn_only_about_the_registry_localhost() {
 }
 
 #[test]
-fn one_registry_applies_to_all_images() {
+fn one_registry_and_pull_policy_apply_to_all_images() {
     let digest = format!("sha256:{}", "0".repeat(64));
     let release = Release::with(&json!({
-        "image": {"registry": "example.com:5000/team"},
+        "image": {"registry": "example.com:5000/team", "pullPolicy": "Never"},
         "operator": {"image": {"tag": "1"}},
         "writer": {"image": {"digest": digest}},
         "pusher": {"image": {"tag": "2"}},
@@ -281,6 +282,9 @@ fn one_registry_applies_to_all_images() {
         "example.com:5000/team/pyramid-operator:1"
     );
     let settings = release.settings();
+    assert_eq!(operator["imagePullPolicy"], "Never");
+    assert_eq!(settings.writer_pull_policy, "Never");
+    assert_eq!(settings.pusher.pull_policy, "Never");
     assert_eq!(
         settings.writer_image,
         format!("example.com:5000/team/pyramid-writer@{digest}")
@@ -289,6 +293,20 @@ fn one_registry_applies_to_all_images() {
         settings.pusher.image,
         "example.com:5000/team/pyramid-pusher:2"
     );
+}
+
+#[test]
+fn defaults_match_the_crd_and_the_operator() {
+    let release = Release::with(&json!({}));
+    let settings = release.settings();
+    assert_eq!(settings.pki, PkiSettings::default());
+    assert_eq!(settings.waits, TimingSettings::default());
+
+    let rendered = &release.object("Writer", "default")["spec"];
+    // Only the chart's Writer is meant to serve other namespaces.
+    let plain = json!({"objectStore": rendered["objectStore"], "allowedStreams": {"from": "All"}});
+    let with_defaults = |spec: Value| serde_json::from_value::<WriterSpec>(spec).unwrap();
+    assert_eq!(with_defaults(rendered.clone()), with_defaults(plain));
 }
 
 #[test]

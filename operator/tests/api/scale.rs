@@ -147,7 +147,11 @@ impl Installation {
     async fn start_writer(&self) -> Process {
         let writer = json!({
             "metadata": {"name": "main", "annotations": {"pyramid.dev/is-default-writer": "true"}},
-            "spec": {"objectStore": {"bucket": "events"}, "allowedStreams": {"from": "All"}},
+            "spec": {
+                "replicas": 1,
+                "objectStore": {"bucket": "events"},
+                "allowedStreams": {"from": "All"},
+            },
         });
         self.post(
             &collection(SYSTEM_NAMESPACE, "writers"),

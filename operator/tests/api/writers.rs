@@ -262,8 +262,8 @@ async fn template_of_refused_pods_is_not_applied() {
     let env = new_env("refused-pods").await;
     let directory = TestDir::new().unwrap();
     let _operator = start_operator(&env, &directory);
-    env.create::<Writer>(object("a", &json!({"objectStore": {"bucket": "abc"}})))
-        .await;
+    let spec = json!({"replicas": 1, "objectStore": {"bucket": "abc"}});
+    env.create::<Writer>(object("a", &spec)).await;
     let set = wait_for::<StatefulSet>(&env, "a-writer", |_| true).await;
     let apply = async |image: &str| {
         env.patch::<Writer>("a", json!({"spec": {"image": image, "pod": null}}))
@@ -440,7 +440,9 @@ async fn subscription_reports_unknown_lag_and_its_parking_target() {
         };
         wait_for::<Subscription>(&env, "a", is_expected).await
     };
-    wait_for_parking("ParkingTargetNotFound").await;
+    let missing = wait_for_parking("ParkingTargetInvalid").await;
+    let cause = condition(&missing, "ParkingReady")["message"].to_string();
+    assert!(cause.contains("does not exist"), "{cause}");
     env.create::<Stream>(object("parked", &json!({"writerRef": {"name": "none"}})))
         .await;
     let found = wait_for_parking("StreamNotReady").await;

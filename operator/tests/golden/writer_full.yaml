@@ -159,6 +159,7 @@ spec:
       kind: PersistentVolumeClaim
       metadata:
         name: data
+        labels: {velero.io/exclude-from-backup: "true"}
       spec:
         accessModes: [ReadWriteOnce]
         storageClassName: fast

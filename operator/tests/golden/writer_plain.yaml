@@ -141,6 +141,7 @@ spec:
       kind: PersistentVolumeClaim
       metadata:
         name: data
+        labels: {velero.io/exclude-from-backup: "true"}
       spec:
         accessModes: [ReadWriteOnce]
         resources:

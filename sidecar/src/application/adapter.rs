@@ -60,7 +60,7 @@ impl Adapter {
         })
     }
 
-    /// Handles a push, with `deadline` for each request. `observe` gets the size and the outcome of
+    /// Handles a push, with `deadline` for each request. `observe` gets the outcome of
     /// each request. Returns `None` if delivery was suspended before the first one.
     ///
     /// A rejection or an error of the endpoint is always that of the first record.
@@ -68,7 +68,7 @@ impl Adapter {
         &mut self,
         push: pb::PushRequest,
         deadline: Duration,
-        observe: &(dyn Fn(usize, &SendResult) + Sync),
+        observe: &(dyn Fn(&SendResult) + Sync),
     ) -> Result<Option<pb::PushResponse>, Error> {
         self.flush().await?;
         let current = self.position.get().await?;
@@ -108,7 +108,7 @@ impl Adapter {
         events: &[Event<'_>],
         whole: Advance,
         deadline: Duration,
-        observe: &(dyn Fn(usize, &SendResult) + Sync),
+        observe: &(dyn Fn(&SendResult) + Sync),
     ) {
         let ends_at = Instant::now() + POSTING_TIME_MAX;
         for (index, event) in events.iter().enumerate() {
@@ -120,7 +120,7 @@ impl Adapter {
             let result = self.post(event, Advance { next, ..whole }, deadline).await;
             let is_acknowledged = matches!(result, Ok(PushResult::Accepted(_)));
             let result = result.map(response_with);
-            observe(event.record.value.len(), &result);
+            observe(&result);
             if !is_acknowledged {
                 self.deferred = Some((event.at, result));
                 return;

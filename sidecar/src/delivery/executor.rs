@@ -278,13 +278,12 @@ async fn send(
     let stream_next = shared.board.stream_next(stream).get();
     request.stream_next_offset = request.stream_next_offset.max(stream_next);
     let records = summary.records();
-    let bytes = request.batches.iter().map(Bytes::len).sum();
     let started_at = Instant::now();
     if let Some(adapter) = adapter {
         // Only the requests show the endpoint's health, because the Writer answers the rest.
-        let observe = |bytes: usize, result: &SendResult| {
+        let observe = |result: &SendResult| {
             shared.application_health.record_push(result);
-            shared.metrics.record_push(1, bytes);
+            shared.metrics.pushed_records.inc();
         };
         let result = Box::pin(adapter.push(request, limit, &observe)).await;
         return Some(FinishedPush {
@@ -297,7 +296,7 @@ async fn send(
     let result = application.push_within_limit(request, records, limit).await;
     if let Ok(result) = &result {
         shared.application_health.record_push(result);
-        shared.metrics.record_push(records, bytes);
+        shared.metrics.pushed_records.inc_by(records);
     }
     Some(FinishedPush {
         summary,

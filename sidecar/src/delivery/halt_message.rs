@@ -137,7 +137,7 @@ fn stream_flag(stream: &str) -> String {
 fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
     let flags = format!("{} --offset {offset} --reason TEXT", stream_flag(stream));
     format!(
-        "{}, with --to-offset for a range",
+        "{}, with --to for a range",
         command("skip", subscription, &flags)
     )
 }
@@ -174,7 +174,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             return format!("; fix the cause and run {retry}, or run {skip}");
         }
         HaltReason::Shards(ShardFault::PositionsLost) => {
-            let flags = format!("{} --from-offset OFFSET", stream_flag(stream));
+            let flags = format!("{} --from OFFSET", stream_flag(stream));
             let replay = command("replay", subscription, &flags);
             return format!("; choose where to continue, and run {replay}");
         }
@@ -275,7 +275,7 @@ mod tests {
     use crate::delivery::halt::HaltedShards;
     use crate::delivery::parking::NotParked;
 
-    const SKIP_END: &str = "--offset 4 --reason TEXT`, with --to-offset for a range";
+    const SKIP_END: &str = "--offset 4 --reason TEXT`, with --to for a range";
 
     fn message(subscription: &str, stream: &str, halt: &HaltReason) -> String {
         let key = SubscribedStream::whole(subscription, stream);
@@ -335,7 +335,7 @@ mod tests {
             message("shop/s", "shop/a", &rejected("bad\x1b[2J", None)),
             "the application rejected the record at offset 4: bad [2J; fix the cause and run \
              `pyramid sub retry shop/s`, or run `pyramid sub skip shop/s --stream shop/a \
-             --offset 4 --reason TEXT`, with --to-offset for a range"
+             --offset 4 --reason TEXT`, with --to for a range"
         );
     }
 
@@ -535,7 +535,7 @@ mod tests {
             ),
         ] {
             let message = message(subscription, stream, &rejected("bad", None));
-            let end = format!("{command}, with --to-offset for a range");
+            let end = format!("{command}, with --to for a range");
             assert!(message.ends_with(&end), "{message}");
         }
     }

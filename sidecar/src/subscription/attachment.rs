@@ -20,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::delivery::application_health::HealthMonitor;
 use crate::delivery::settings::ReceivedAssignment;
-use crate::metrics::Metrics;
 use crate::status::StatusBoard;
 use crate::subscription::report_filter::ReportFilter;
 
@@ -47,7 +46,6 @@ pub(crate) struct AttachmentTask {
     /// unreachable.
     pub(crate) assignment: watch::Sender<Option<ReceivedAssignment>>,
     pub(crate) application_health: HealthMonitor,
-    pub(crate) metrics: Metrics,
 }
 
 /// The reason why an `Attach` call ended.
@@ -80,7 +78,6 @@ impl AttachmentTask {
                 continue;
             };
             let refusal = retry.final_error(refusal);
-            self.metrics.attach_failures.inc();
             let is_at_limit = refusal.reason() == Reason::ResourceExhausted;
             self.board.set_limit_error(
                 &self.subscription,

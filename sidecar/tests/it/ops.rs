@@ -193,7 +193,6 @@ async fn pushes_and_reads_are_counted() {
         "the first push has no records"
     );
     assert_eq!(all["pushed_records_total"], values.len() as f64);
-    assert!(all["pushed_bytes_total"] > 28.0);
     assert_eq!(
         all["push_duration_seconds_count"],
         all["pushes_total{result=\"accepted\"}"]
@@ -210,23 +209,15 @@ async fn pushes_and_reads_are_counted() {
         (all["subscriptions"], all["subscriptions_attached"]),
         (1.0, 1.0)
     );
-    assert_eq!(all["lag_records"], 0.0);
 
     application.set_fault("a", Some(ApplicationFault::FailAlways));
     writer.append("a", &["one", "two"]);
-    let lagging = wait_for_value(&pusher, lag, 2.0).await;
-    assert_eq!(lagging["lag_records"], 2.0);
+    wait_for_value(&pusher, lag, 2.0).await;
     let errors = "push_failures_total{reason=\"error\"}";
     let failing = wait_for_series(&pusher, errors, |value| value > Some(&0.0)).await;
     assert_eq!(failing["push_failures_total{reason=\"unreachable\"}"], 0.0);
-    assert!(failing.contains_key("stream_retrying_seconds{subscription=\"s\",stream=\"a\"}"));
     application.set_fault("a", None);
-    let accepting = wait_for_value(&pusher, lag, 0.0).await;
-    assert!(
-        !accepting
-            .keys()
-            .any(|series| series.starts_with("stream_retrying_seconds"))
-    );
+    wait_for_value(&pusher, lag, 0.0).await;
     pusher.stop().await;
 }
 

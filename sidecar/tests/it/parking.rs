@@ -86,7 +86,7 @@ async fn error_or_timeout_parks_nothing() {
         writer.change_assignment("s", |assignment| assignment.push_timeout_ms = 100);
         let (application, _pusher) = start_with_fault(&writer, fault).await;
         let report = wait_for_message(&writer, "record at offset 0: ").await;
-        let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`, with --to-offset \
+        let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`, with --to \
                     for a range";
         assert!(
             report.record_fails && report.message.ends_with(skip),
@@ -196,7 +196,7 @@ async fn retry_resets_the_count_even_without_a_pusher() {
     let (application, pusher) = start_with_fault(&writer, fault).await;
     let report = wait_for_message(&writer, "rejected the record at offset 20").await;
     assert!(
-        report.message.ends_with("with --to-offset for a range"),
+        report.message.ends_with("with --to for a range"),
         "{report:?}"
     );
     retry(&writer);

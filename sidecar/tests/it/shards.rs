@@ -170,7 +170,8 @@ async fn slow_shard_lags_alone_and_delays_readiness() {
         })
         .await;
     }
-    let all = wait_for_value(&pusher, "lag_records", 22.0).await;
+    let lag = r#"stream_lag_records{subscription="s",stream="a"}"#;
+    let all = wait_for_value(&pusher, lag, 22.0).await;
     assert_eq!(
         all.keys()
             .filter(|name| name.starts_with("stream_lag_records"))

@@ -35,14 +35,14 @@ const BATCHES_PER_CHUNK: u64 = 8;
 #[command(after_help = "\
 Examples:
   pyramid bench machine
-  pyramid bench machine --dir /tmp --output json
+  pyramid bench machine /tmp --output json
 
 The results show the best performance that a Writer can reach on this machine. Every append needs
 at least one synced write and one round trip, and chunk encoding shares the CPU with appends. No
 Writer is needed, so the connection options have no effect.")]
 pub(super) struct Args {
     /// Directory for a temporary 16 MiB file. Choose the disk that the Writer will use.
-    #[arg(long, default_value = ".", value_name = "DIR")]
+    #[arg(default_value = ".", value_name = "DIR")]
     dir: PathBuf,
 }
 

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::connect::AccountNotAllowed;
 use super::{ALL_NAMESPACES, ChartRole, Cluster, explain_api_error};
 use crate::connection::WriterTarget;
-use crate::output::{Output, confirm, print_notice, undo_hint};
+use crate::output::{Output, confirm, guard_pending_erasure, print_notice, undo_hint};
 
 /// How long to wait for a new stream. The first one in a cluster waits for a Writer and its volume.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -362,6 +362,12 @@ impl Cluster {
                 ),
             ),
         };
+        let status = stream.status.as_ref();
+        if stream.spec.deletion_policy == DeletionPolicy::Delete
+            && status.is_some_and(|status| status.erasure.is_some())
+        {
+            guard_pending_erasure(&full_name, yes)?;
+        }
         if !yes {
             confirm(&format!("Remove {full_name}, which {effect} its records?")).await?;
         }
@@ -375,7 +381,7 @@ impl Cluster {
             &format!("removed stream {full_name} (deletionPolicy {policy}): {records}"),
             &json!({
                 "stream": full_name,
-                "stream_id": stream.status.as_ref().and_then(|status| status.stream_id),
+                "stream_id": status.and_then(|status| status.stream_id),
                 "remaining_object_count": null,
                 "deletion_policy": policy,
             }),

@@ -72,8 +72,8 @@ function failure(subscription, row, record) {
       : h("p", "An outage of your database looks the same, and the pusher keeps retrying. Skip the record only if it is the cause:"),
     command("sub skip", name, { stream: row.stream, offset, reason: "TEXT" }),
     key && [h("p.muted", "If more records of this key are bad, skip only those, up to the offset END:"),
-      command("sub skip", name, { stream: row.stream, offset, "to-offset": "END", key, reason: "TEXT" })],
-    h("p.muted", "For a run of bad records, add ", h("code", "--to-offset"), " with the offset of the next good one.",
+      command("sub skip", name, { stream: row.stream, offset, to: "END", key, reason: "TEXT" })],
+    h("p.muted", "For a run of bad records, add ", h("code", "--to"), " with the offset of the next good one.",
       " Without ", h("code", "--key"), ", that skips the records of all keys.",
       isRejected && subscription.park_to && " Skipped records are not parked. At the parking limit, a retry parks as many again."),
   ];

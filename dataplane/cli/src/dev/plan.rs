@@ -44,7 +44,7 @@ pub(super) struct PlanArgs {
     /// Run the Streams and Subscriptions in this YAML or JSON file or directory, and reload them
     /// when they change. A reload never shortens a retention, raises shards or renames a
     /// subscription. `-` is standard input. Other kinds are listed and ignored. Can be repeated.
-    #[arg(short, long = "filename", value_name = "PATH", value_delimiter = ',')]
+    #[arg(short, long = "file", value_name = "PATH", value_delimiter = ',')]
     pub(super) files: Vec<PathBuf>,
 
     /// Namespace whose objects keep their plain names. All others are named NAMESPACE/NAME.

@@ -143,7 +143,7 @@ mod tests {
             (["Progressing", "False", "Stable"], "done"),
             (["Progressing", "True", "RollingUpdate"], "wait"),
             (["Progressing", "False", "Stalled"], "fail"),
-            (["Progressing", "Unknown", "ReconciliationPaused"], "fail"),
+            (["Progressing", "Unknown", "Paused"], "fail"),
             (["Stalled", "True", "KeyLost"], "fail"),
         ] {
             assert_eq!(verdict(2, "new", condition), expected, "{condition:?}");

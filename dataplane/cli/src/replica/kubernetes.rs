@@ -503,7 +503,7 @@ mod tests {
         let ready = ["Ready", "True", "Ready"];
         let stalled = ["Stalled", "True", "KeyLost"];
         assert_eq!(
-            report(&[ready, ["KeyBackedUp", "True", "BackupConfirmed"]]),
+            report(&[ready, ["KeyBackedUp", "True", "AsExpected"]]),
             json!([[], []])
         );
         assert_eq!(

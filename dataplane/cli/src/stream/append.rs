@@ -24,6 +24,7 @@ use super::input::{InputSource, LineFormat, LineRules, LineStream};
 use super::{cursor, key};
 use crate::backend::BackendArgs;
 use crate::connection::{AccessMethod, explain, explain_refusal, get_stream};
+use crate::exit::UsageError;
 use crate::output::{self, Output, ProgressIndicator, pluralize, print_notice};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
@@ -42,7 +43,7 @@ const IN_FLIGHT_BYTES: u32 = 2 << 20;
 Examples:
   pyramid stream append orders tea coffee      # Append two records
   pyramid stream append orders < orders.txt    # Append one record per line
-  pyramid stream append orders --file orders.jsonl --jsonl --header source=shop
+  pyramid stream append orders --file orders.jsonl --format jsonl --header source=shop
   pyramid stream append orders --key ann tea
   pyramid stream append orders --file orders.jsonl --key-field item
   pyramid stream append orders --file day-7.jsonl --producer day-7
@@ -66,9 +67,8 @@ not pipe from a command that may fail.
 Input that is not UTF-8 text, and oversized lines, are rejected. Files are validated before
 anything is appended. Standard input is appended up to the first invalid line.
 
-With --jsonl, blank lines are skipped and CRLF line endings are stripped. Without it, a blank
-line is a record, and the carriage return becomes part of the record.")]
-#[expect(clippy::struct_excessive_bools, reason = "each one is a flag")]
+With --format jsonl, blank lines are skipped and CRLF line endings are stripped. Without it, a
+blank line is a record, and the carriage return becomes part of the record.")]
 pub(super) struct Args {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
@@ -82,22 +82,18 @@ pub(super) struct Args {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 
-    /// Require every line to be valid JSON, and skip blank lines.
-    #[arg(long)]
-    jsonl: bool,
+    /// What each line of the input must be. Default: text.
+    #[arg(long, value_enum, value_name = "FORMAT")]
+    format: Option<LineFormat>,
 
     /// Read an export with its cursors, or whole records as `pyramid stream read --output json`
     /// prints them. They keep their keys, values and headers, and get new offsets and times.
-    #[arg(long, conflicts_with_all = ["jsonl", "binary", "headers"])]
+    #[arg(long, conflicts_with_all = ["format", "headers"])]
     import: bool,
 
     /// Let the cursors of an export replace other values, as when it continues an earlier export.
     #[arg(long, requires = "import")]
     replace_cursors: bool,
-
-    /// Accept lines that are not UTF-8 text. The input is still cut at each newline byte.
-    #[arg(long, conflicts_with = "jsonl")]
-    binary: bool,
 
     /// Key of every record. Records with equal keys are delivered in order. It is percent-encoded:
     /// write % as %25, and any byte as in %00%C8.
@@ -105,8 +101,8 @@ pub(super) struct Args {
     key: Option<Bytes>,
 
     /// Take each record's key from this field of its JSON line, such as customer.id. Every line
-    /// must have a string or an integer there. Implies --jsonl.
-    #[arg(long, value_name = "FIELD", conflicts_with_all = ["key", "import", "binary"])]
+    /// must have a string or an integer there. Implies --format jsonl.
+    #[arg(long, value_name = "FIELD", conflicts_with_all = ["key", "import"])]
     key_field: Option<String>,
 
     /// Header to add to every record. Can be repeated.
@@ -135,10 +131,9 @@ pub(super) async fn run(
         name,
         records,
         file,
-        jsonl,
+        format,
         import,
         replace_cursors,
-        binary,
         key,
         key_field,
         headers,
@@ -147,7 +142,14 @@ pub(super) async fn run(
         condition,
     } = args;
     let template = RecordTemplate::new(key.unwrap_or_default(), headers)?;
-    let jsonl = jsonl || key_field.is_some();
+    let format = match (format, &key_field) {
+        (None, None) if import => LineFormat::Records,
+        (format, None) => format.unwrap_or(LineFormat::Text),
+        (None | Some(LineFormat::Json), Some(_)) => LineFormat::Json,
+        (Some(_), Some(_)) => bail!(UsageError(
+            "--key-field needs JSON lines; leave out --format".to_owned()
+        )),
+    };
     let file = file.filter(|file| file != Path::new("-"));
     let (target, name) = backend.resolve_stream(name).await?;
     let access = target.access();
@@ -164,15 +166,7 @@ pub(super) async fn run(
     if matches!(source, InputSource::StandardInput) && std::io::stdin().is_terminal() {
         print_notice("reading one record per line; press Ctrl-D to finish");
     }
-    let formats = [
-        (import, LineFormat::Records),
-        (jsonl, LineFormat::Json),
-        (binary, LineFormat::Binary),
-    ];
-    let format = formats
-        .into_iter()
-        .find_map(|(is_set, format)| is_set.then_some(format));
-    let rules = LineRules::new(format.unwrap_or(LineFormat::Text), template.value_len_max());
+    let rules = LineRules::new(format, template.value_len_max());
     let rules = LineRules {
         needs_newline: producer.is_some() && !import,
         refuses_export: producer.is_none(),

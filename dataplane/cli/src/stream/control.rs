@@ -20,8 +20,8 @@ use crate::cluster;
 use crate::connection::{AccessMethod, explain, explain_missing, get_stream};
 use crate::exit::UsageError;
 use crate::output::{
-    Output, confirm, format_bytes, format_table, format_time, ignore_closed, known_time, pluralize,
-    truncate_with_ellipsis, undo_hint,
+    Output, confirm, format_bytes, format_table, format_time, guard_pending_erasure, ignore_closed,
+    known_time, pluralize, truncate_with_ellipsis, undo_hint,
 };
 
 /// The maximum number of streams that one Admin call creates.
@@ -37,7 +37,7 @@ Examples:
   pyramid stream create orders
   pyramid stream create invoices payments      # Create two streams
   pyramid stream create clicks --chunk-bytes 1MiB --chunk-age 1m
-  pyramid stream create audit --append reports --no-default-permissions
+  pyramid stream create audit --append reports
   pyramid stream create visits --max-age 7d --max-bytes 10GiB
 
 The creator of a stream can append to, read and manage it. With `pyramid dev`, applications that use
@@ -65,7 +65,7 @@ pub(super) struct CreateArgs {
     permissions: PermissionArgs,
 
     /// Grant permissions only to the listed identities, not to the creator.
-    #[arg(long)]
+    #[arg(long, hide = true)]
     no_default_permissions: bool,
 
     /// Succeed if the stream already exists, and leave it unchanged.
@@ -364,7 +364,7 @@ pub(super) struct RemoveArgs {
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Remove the stream without asking for confirmation.
+    /// Remove the stream without asking for confirmation, unless that would drop a pending erasure.
     #[arg(long)]
     yes: bool,
 }
@@ -394,8 +394,12 @@ pub(super) async fn remove(
         stream_id,
         first_offset,
         next_offset,
+        erasure,
         ..
     } = found.ok_or_else(|| explain_missing(&name))?;
+    if erasure.is_some() {
+        guard_pending_erasure(name.as_str(), yes)?;
+    }
     if !yes {
         let records = pluralize(next_offset.saturating_sub(first_offset), "record");
         confirm(&format!("Remove {name}, which discards {records}?")).await?;

@@ -43,7 +43,7 @@ pub(super) struct EraseArgs {
     keys: Vec<Bytes>,
 
     /// Read keys from a file, with one percent-encoded key per line. Can be repeated.
-    #[arg(long, value_name = "FILE", group = "selectors")]
+    #[arg(long = "file", value_name = "FILE", group = "selectors")]
     keys_from: Vec<PathBuf>,
 
     /// Erase the record at this offset or position. `20..30` selects the offsets 20 to 29. Can be
@@ -175,7 +175,8 @@ pub(super) async fn erase(
     }
     let text = format!(
         "erasing {selection} from {name}, before offset {}. They are unreadable now, but the \
-         erasure is not complete until `pyramid stream erasures {}` shows a time under COMPLETED",
+         erasure is not complete until `pyramid stream erasures {}` shows a time under COMPLETED. \
+         Run it with the same connection options, such as the service account",
         end.offset,
         shell_quote(name.as_str())
     );

@@ -27,7 +27,7 @@ pub(super) struct Args {
     name: StreamName,
 
     /// Start at this offset, such as the end of an earlier export. Default: the oldest record.
-    #[arg(long, value_name = "OFFSET")]
+    #[arg(long = "from", value_name = "OFFSET")]
     from_offset: Option<u64>,
 
     #[command(flatten)]

@@ -44,15 +44,17 @@ pub(crate) enum InputSource {
 }
 
 /// What a line must be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum LineFormat {
-    /// A value of any bytes.
+    /// A value of any bytes. The input is still cut at each newline byte.
     Binary,
     /// A value that is UTF-8 without NUL.
     Text,
-    /// A value that is JSON.
+    /// A value that is JSON. Blank lines are skipped.
+    #[value(name = "jsonl")]
     Json,
     /// A whole record in its JSON form, or a marker of an [export](crate::export_file).
+    #[value(skip)]
     Records,
 }
 
@@ -60,7 +62,7 @@ pub(crate) enum LineFormat {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the input is not text (line {0} has a NUL or invalid UTF-8); decompress it, convert it with \
-     `iconv`, or pass --binary to append its lines as they are"
+     `iconv`, or pass --format binary to append its lines as they are"
 )]
 struct NotText(u64);
 

@@ -41,7 +41,7 @@ pub(super) async fn accept(
     let Some(lost) = describe(&info) else {
         let text = format!(
             "{name} has no known loss to accept. The Writer notices a lost chunk when it is read: run \
-             `pyramid stream read {name} --from-offset N` for each offset that `pyramid verify` \
+             `pyramid stream read {name} --from N` for each offset that `pyramid verify` \
              reports, wait a minute, and try again."
         );
         return output.print(&text, &json);

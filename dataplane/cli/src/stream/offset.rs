@@ -26,7 +26,8 @@ impl FromStr for OffsetArg {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let expected = "expected a non-negative integer, or a position such as 4711:1:20; use \
-                        `pyramid stream read --last N` for the last N records";
+                        `pyramid stream read --last N` for the last N records, and its --since \
+                        and --until for times";
         match text.parse::<PositionToken>() {
             Ok(token) => Ok(Self::Position(token.0)),
             Err(_) => text.parse().map(Self::Offset).map_err(|_| expected),

@@ -1,4 +1,4 @@
-//! Implements `pyramid stream remove-producer`.
+//! Implements `pyramid stream producer remove`.
 
 use anyhow::bail;
 use clap::builder::NonEmptyStringValueParser;
@@ -10,11 +10,18 @@ use crate::backend::{Backend, BackendArgs};
 use crate::connection::explain;
 use crate::output::{Output, confirm, pluralize};
 
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Command {
+    /// Remove a producer name, or all of them, to free the Writer's memory.
+    #[command(visible_alias = "rm")]
+    Remove(RemoveArgs),
+}
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid stream remove-producer orders day-7 --yes
-  pyramid stream remove-producer orders --all --yes
+  pyramid stream producer remove orders day-7 --yes
+  pyramid stream producer remove orders --all --yes
 
 The records stay. A removed producer that appends or resumes is refused with UNKNOWN_PRODUCER. The
 Writer itself evicts producers that have been idle for a day, once it needs their memory.

@@ -18,7 +18,7 @@ use crate::exit::UsageError;
 use crate::output::{Output, OutputClosed, parse_time};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
-/// How long `--follow` continues after `--to-time`, for appends that are still in flight and for a
+/// How long `--follow` continues after `--until`, for appends that are still in flight and for a
 /// Writer whose clock is behind.
 const END_TIME_GRACE: Duration = Duration::from_secs(2);
 
@@ -26,10 +26,10 @@ const END_TIME_GRACE: Duration = Duration::from_secs(2);
 #[command(after_help = "\
 Examples:
   pyramid stream read orders                   # Print all records, one per line
-  pyramid stream read orders --from-offset 1000 --to-offset 1010
-  pyramid stream read orders --from-time 2026-11-24T18:30:00Z --output json
-  pyramid stream read orders --from-time 15m --to-time 5m
-  pyramid stream read orders --header source=shop --max-records 10
+  pyramid stream read orders --from 1000 --to 1010
+  pyramid stream read orders --since 2026-11-24T18:30:00Z --output json
+  pyramid stream read orders --since 15m --until 5m
+  pyramid stream read orders --header source=shop --limit 10
   pyramid stream read orders --key ann --last 5
 
 On a terminal, control characters are escaped. A pipe or a file gets the exact bytes.
@@ -42,14 +42,14 @@ pub(super) struct ReadArgs {
     /// Start at this offset or position, such as the `next` of a record in JSON. With a position,
     /// the read fails if the stream was recreated or has lost records before it. Default: the
     /// oldest record.
-    #[arg(long, value_name = "OFFSET", allow_negative_numbers = true,
+    #[arg(long = "from", value_name = "OFFSET", allow_negative_numbers = true,
         conflicts_with_all = ["from_time", "last"])]
     from_offset: Option<OffsetArg>,
 
     /// Start at the first record appended at or after this time. Accepts an age such as 15m, 1h30m
     /// or 2d, an RFC 3339 timestamp, or milliseconds since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true,
-        conflicts_with = "last")]
+    #[arg(long = "since", value_name = "TIME", value_parser = parse_time,
+        allow_hyphen_values = true, conflicts_with = "last")]
     from_time: Option<u64>,
 
     /// Start with the last N matching records before the end.
@@ -57,7 +57,7 @@ pub(super) struct ReadArgs {
     last: Option<u64>,
 
     /// Stop after this many matching records.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long = "limit", value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_records: Option<u64>,
 
     #[command(flatten)]
@@ -88,13 +88,13 @@ pub(super) struct TailArgs {
 #[group(skip)]
 struct CommonArgs {
     /// Stop before this offset or position (exclusive).
-    #[arg(long, value_name = "OFFSET", allow_negative_numbers = true)]
+    #[arg(long = "to", value_name = "OFFSET", allow_negative_numbers = true)]
     to_offset: Option<OffsetArg>,
 
     /// Stop before the first record appended at or after this time (exclusive). Accepts an age such
     /// as 5m, an RFC 3339 timestamp, or milliseconds since the Unix epoch. With --follow, it may be
     /// in the future, such as +5m.
-    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
+    #[arg(long = "until", value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     to_time: Option<u64>,
 
     /// Print only records that have exactly this key, which is percent-encoded. An empty one selects
@@ -171,7 +171,7 @@ pub(super) async fn read(
     } else {
         0
     };
-    for (flag, time) in [("--from-time", from_time), ("--to-time", to_time)] {
+    for (flag, time) in [("--since", from_time), ("--until", to_time)] {
         if let Some(time_ms) = time.filter(|_| !follow) {
             past_time::check(time_ms, wall_ms, log_ms)
                 .map_err(|error| UsageError(format!("{flag}: {error}")))?;
@@ -229,7 +229,7 @@ pub(super) async fn read(
             .next_offset()
             .filter(|_| selection.records_to_skip == 0)
         {
-            Some(next) => anyhow!("resume with --from-offset {next}").context(InterruptedError),
+            Some(next) => anyhow!("resume with --from {next}").context(InterruptedError),
             None => InterruptedError.into(),
         },
     )
@@ -247,14 +247,12 @@ fn check_usage(args: &ReadArgs, backend: &BackendArgs) -> Result<(), UsageError>
         args.from_offset.map(OffsetArg::get),
         args.common.to_offset.map(OffsetArg::get),
     ) {
-        return Err(UsageError(
-            "--from-offset is after --to-offset; swap them".to_owned(),
-        ));
+        return Err(UsageError("--from is after --to; swap them".to_owned()));
     }
     if is_reversed(args.from_time, args.common.to_time) {
         return Err(UsageError(
-            "--from-time is after --to-time; an age counts back from now, as in --from-time 15m \
-             --to-time 5m"
+            "--since is after --until; an age counts back from now, as in --since 15m \
+             --until 5m"
                 .to_owned(),
         ));
     }

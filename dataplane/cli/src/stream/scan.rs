@@ -307,12 +307,12 @@ pub(super) fn read_error(name: &StreamName, access: AccessMethod, error: Error) 
     };
     match (refusal.reason(), &refusal.detail) {
         (Reason::Trimmed, Some(refusal::Detail::FirstOffset(first))) => {
-            anyhow!("{}; resume with --from-offset {first}", refusal.message)
+            anyhow!("{}; resume with --from {first}", refusal.message)
         }
         (Reason::AheadOfStream, Some(refusal::Detail::NextOffset(next))) => {
             anyhow!(
                 "the offset is beyond the end of stream {name}, whose next offset is {next}; use \
-                 --from-offset {next} to start there"
+                 --from {next} to start there"
             )
         }
         _ => explain_refusal(name, access, &refusal),

@@ -18,8 +18,8 @@ use crate::stream::offset::OffsetArg;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid sub replay mailer --from-time 15m --yes
-  pyramid sub replay mailer --stream orders --from-offset 1000 --yes
+  pyramid sub replay mailer --since 15m --yes
+  pyramid sub replay mailer --stream orders --from 1000 --yes
 
 The endpoint gets the records from there on again, with the same event ids. Skips still apply. This
 needs no pause and no running Pod.
@@ -33,7 +33,7 @@ pub(super) struct ReplayArgs {
     /// Name of the subscription.
     name: String,
 
-    /// Replay only this stream. Required with --from-offset if the subscription has several.
+    /// Replay only this stream. Required with --from if the subscription has several.
     #[arg(long, value_name = "STREAM")]
     stream: Option<StreamName>,
 
@@ -49,12 +49,12 @@ pub(super) struct ReplayArgs {
 #[group(required = true, multiple = false)]
 struct StartArgs {
     /// Start at this offset or position.
-    #[arg(long, value_name = "OFFSET")]
+    #[arg(long = "from", value_name = "OFFSET")]
     from_offset: Option<OffsetArg>,
 
     /// Start at the first record appended at or after this time. Accepts an age such as 15m, 1h30m
     /// or 2d, an RFC 3339 timestamp, or milliseconds since the Unix epoch.
-    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
+    #[arg(long = "since", value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
     from_time: Option<u64>,
 }
 
@@ -74,7 +74,7 @@ impl StartArgs {
             offset = wanted.resolve(first.stream_id, first.epoch)?;
             ensure!(
                 (first.offset..=next_offset).contains(&offset),
-                "--from-offset must be from {} to {next_offset}",
+                "--from must be from {} to {next_offset}",
                 first.offset
             );
         } else if offset == first.offset && offset > 0 {
@@ -149,7 +149,7 @@ fn choose_streams(
     }
     ensure!(
         args.start.from_offset.is_none() || streams.len() <= 1,
-        "subscription {name} has several streams; pass --stream, or --from-time for all of them"
+        "subscription {name} has several streams; pass --stream, or --since for all of them"
     );
     streams.iter().map(|it| Ok(it.parse()?)).collect()
 }

@@ -53,8 +53,8 @@ struct ConfirmArgs {
 Examples:
   pyramid sub skip dev-orders --stream orders --offset 7 --reason 'unknown item'
   pyramid sub skip dev-orders --stream orders --offset 8 --reason 'ticket 4711' --yes
-  pyramid sub skip dev-orders --stream orders --offset 9 --to-offset 99 --reason 'bad batch' --yes
-  pyramid sub skip dev-orders --stream orders --offset 99 --to-offset 1250 --key a --reason bad --yes
+  pyramid sub skip dev-orders --stream orders --offset 9 --to 99 --reason 'bad batch' --yes
+  pyramid sub skip dev-orders --stream orders --offset 99 --to 1250 --key a --reason bad --yes
 
 The command shows the record, or both ends and the size of a range, and asks for confirmation.
 The records stay in the stream, but no pusher of this subscription delivers or parks them, not even
@@ -74,7 +74,7 @@ pub(super) struct SkipArgs {
     offset: OffsetArg,
 
     /// Offset or position at which the range ends (exclusive). Default: skip only one record.
-    #[arg(long, value_name = "OFFSET")]
+    #[arg(long = "to", value_name = "OFFSET")]
     to_offset: Option<OffsetArg>,
 
     /// Skip only the records with this key, which is percent-encoded. Default: all records.
@@ -279,7 +279,7 @@ impl SubscribedStream {
         let end = self.resolve(to_offset, at, 0).await?;
         ensure!(
             end > at.offset,
-            "--to-offset is exclusive, so it must be above {}",
+            "--to is exclusive, so it must be above {}",
             at.offset
         );
         let name = &subscription.summary.name;
@@ -295,7 +295,7 @@ impl SubscribedStream {
         };
         ensure!(
             end <= next_offset,
-            "--to-offset is beyond the end of stream {stream}, whose next offset is {next_offset}; \
+            "--to is beyond the end of stream {stream}, whose next offset is {next_offset}; \
              future records cannot be skipped, but rejected ones can be parked"
         );
         Ok(end)
@@ -474,7 +474,7 @@ pub(super) async fn skip(
             Box::pin(target.show_matches(at.offset..end, key)).await?;
         }
     } else if let Some(mismatch) = &mismatch {
-        bail!("{mismatch}, so nothing would be skipped; pass --to-offset for a range");
+        bail!("{mismatch}, so nothing would be skipped; pass --to for a range");
     }
     let Subscription {
         summary,

@@ -83,7 +83,7 @@ pub(super) struct StatusArgs {
     all_namespaces: bool,
 
     /// Maximum number of rows per subscription, up to 1000.
-    #[arg(long, value_name = "N", default_value_t = SHARDS_MAX,
+    #[arg(long = "limit", value_name = "N", default_value_t = SHARDS_MAX,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(STREAM_ROWS_MAX)))]
     max_rows: u32,
 }

@@ -141,7 +141,7 @@ impl Probe {
             rivals: rivals.map(client).collect::<Result<_, _>>()?,
             is_http: target.http_path.is_some(),
             samples,
-            stream_prefix: format!("{}-{random:08x}", setup.stream_prefix),
+            stream_prefix: format!("test-app-{random:08x}"),
             stream_count: 0,
             first_number: (random >> 2) as usize + (1 << 29),
             record_count: 0,

@@ -45,10 +45,6 @@ pub(super) struct Setup {
     #[arg(long, value_name = "COMMAND")]
     count_command: Option<String>,
 
-    /// Start of the stream names, for a handler that looks at them.
-    #[arg(long, value_name = "TEXT", default_value = "test-app")]
-    pub(super) stream_prefix: String,
-
     /// How long the application may take to start, or to respond to a push.
     #[arg(long, value_name = "DURATION", default_value = "30s",
         value_parser = duration::within(Duration::from_secs(1)..=TIMEOUT_MAX))]

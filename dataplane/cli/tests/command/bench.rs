@@ -25,7 +25,7 @@ fn each_benchmark_uses_a_temporary_stream() {
     let dev = DevProcess::start();
     let append = [
         "append",
-        "--producers",
+        "--clients",
         "2",
         "--appends",
         "21",
@@ -53,7 +53,7 @@ fn each_benchmark_uses_a_temporary_stream() {
         "1",
         "--record-bytes",
         "1000",
-        "--readers",
+        "--clients",
         "2",
     ];
     let read = run_bench(&dev, &read);
@@ -77,7 +77,7 @@ fn machine_benchmark_needs_no_writer() {
     let dir = tempfile::tempdir().unwrap();
     let measure = |dir: &std::path::Path| {
         run(command()
-            .args(["bench", "machine", "--output", "json", "--dir"])
+            .args(["bench", "machine", "--output", "json"])
             .arg(dir))
     };
     let result = measure(dir.path()).json().remove(0);

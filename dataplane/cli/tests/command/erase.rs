@@ -56,7 +56,7 @@ fn file_of_keys_is_split_and_reported_as_pending() {
     let file = dev.dir.path().join("keys.txt");
     std::fs::write(&file, keys.join("\r\n")).unwrap();
     let erase = format!(
-        "erase orders --keys-from {} --reason ticket --yes --output json",
+        "erase orders --file {} --reason ticket --yes --output json",
         path_str(&file)
     );
     // Only the second request would have this key.
@@ -65,6 +65,16 @@ fn file_of_keys_is_split_and_reported_as_pending() {
     assert!(error.contains("nothing was erased"), "{error}");
     let erased = stream(&dev, &erase).json();
     assert_eq!(records(&dev, "orders"), vec![json!([null, "", true]); 2]);
+
+    // A removal would drop the erasures.
+    for (command, expected) in [
+        ("rm orders --yes", "nothing was changed: an erasure in"),
+        ("rm orders", "warning: an erasure in orders is pending"),
+    ] {
+        let refused = stream(&dev, command);
+        assert_eq!(refused.code, Some(1), "{refused:?}");
+        assert!(refused.stderr.contains(expected), "{refused:?}");
+    }
 
     let receipts = stream(&dev, "erasures orders --output json").json();
     assert_eq!(
@@ -83,7 +93,7 @@ fn file_of_keys_is_split_and_reported_as_pending() {
 fn refused_erasure_changes_nothing() {
     let dev = DevProcess::start().with_orders(&["tea"]);
     for (flags, code, expected) in [
-        ("--yes", 2, "--keys-from"),
+        ("--yes", 2, "--file"),
         ("--key= --yes", 2, "the key is empty"),
         ("--offset 0", 1, "pass --yes to confirm"),
         ("--offset 0..2 --yes", 1, "no record at offset 1"),

@@ -228,7 +228,7 @@ fn stdin_lines_before_an_invalid_one_are_written() {
     let expected = "error: stopped after appending 2 records to orders (next offset 2): standard \
                     input: line 3 is too long; a record holds at most 1048572 bytes\n";
     assert_eq!(error, expected);
-    let json = ["stream", "append", "orders", "--jsonl"];
+    let json = ["stream", "append", "orders", "--format=jsonl"];
     let error = dev.run_with_input(json, b"{}\n{\n").expect_failure(1);
     let expected = "error: stopped after appending 1 record to orders (next offset 3): standard \
                     input: line 2 is not JSON: EOF while parsing an object, at column 1\n";
@@ -243,7 +243,14 @@ fn file_with_an_invalid_line_writes_nothing() {
     std::fs::write(&path, "{}\n".repeat(5000) + "tea\n").unwrap();
     let file = path_str(&path);
     for producer in [&[][..], &["--producer", "p"]] {
-        let mut append = dev.command(["stream", "append", "orders", "--jsonl", "--file", file]);
+        let mut append = dev.command([
+            "stream",
+            "append",
+            "orders",
+            "--format=jsonl",
+            "--file",
+            file,
+        ]);
         let error = run(append.args(producer)).expect_failure(1);
         let expected = format!("no records were appended from {file}: line 5001 is not JSON");
         assert!(error.contains(&expected), "{error}");
@@ -255,18 +262,20 @@ fn file_with_an_invalid_line_writes_nothing() {
 fn invalid_offsets_are_explained() {
     let dev = DevProcess::start().with_orders(&[]);
     let error = dev
-        .run(["stream", "read", "orders", "--from-offset", "1"])
+        .run(["stream", "read", "orders", "--from", "1"])
         .expect_failure(1);
     assert!(
         error.contains("beyond the end of stream orders, whose next offset is 0"),
         "{error}"
     );
     for arguments in [
-        &["read", "orders", "--from-offset", "-1"][..],
+        &["read", "orders", "--from", "-1"][..],
+        &["read", "orders", "--from", "15m"],
         &["trim", "orders", "-1"],
     ] {
         let error = run(command().arg("stream").args(arguments)).expect_failure(2);
         assert!(error.contains("expected a non-negative integer"), "{error}");
+        assert!(error.contains("--since and --until for times"), "{error}");
     }
 }
 
@@ -291,37 +300,17 @@ fn invalid_arguments_are_usage_errors() {
     for arguments in [
         &["stream"][..],
         &["stream", "append", "orders", "tea", "--file", "f"],
+        &["stream", "append", "a", "--format=binary", "--key-field=id"],
+        &["stream", "append", "a", "--format=jsonl", "--import"],
         &["stream", "append", "orders", "tea", "--header", "no-value"],
         &["stream", "append", "orders", "tea", "--header", "=no-name"],
+        &["stream", "read", "orders", "--from", "1", "--last", "1"],
+        &["stream", "read", "orders", "--since", "yesterday"],
+        &["stream", "read", "orders", "--since", "15"],
+        &["stream", "read", "orders", "--limit", "0"],
+        &["stream", "read", "orders", "--from", "2", "--to", "1"],
         &[
-            "stream",
-            "read",
-            "orders",
-            "--from-offset",
-            "1",
-            "--last",
-            "1",
-        ],
-        &["stream", "read", "orders", "--from-time", "yesterday"],
-        &["stream", "read", "orders", "--from-time", "15"],
-        &["stream", "read", "orders", "--max-records", "0"],
-        &[
-            "stream",
-            "read",
-            "orders",
-            "--from-offset",
-            "2",
-            "--to-offset",
-            "1",
-        ],
-        &[
-            "stream",
-            "read",
-            "orders",
-            "--from-time",
-            "5m",
-            "--to-time",
-            "15m",
+            "stream", "read", "orders", "--since", "5m", "--until", "15m",
         ],
         &["stream", "read", "orders", "--header", "=no-name"],
         &["stream", "ls", "--output", "xml"],

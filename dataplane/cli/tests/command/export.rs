@@ -74,10 +74,10 @@ fn import_replaces_a_cursor_only_on_request() {
     let first = exported(stream(&dev, "export orders"));
     dev.run_with_input(IMPORT, first.as_bytes()).ok();
     stream(&dev, "append orders jam --cursor source --base 3 --next 4").ok();
-    stream(&dev, "export orders --from-offset 5").expect_failure(1);
-    let empty = exported(stream(&dev, "export orders --from-offset 4"));
+    stream(&dev, "export orders --from 5").expect_failure(1);
+    let empty = exported(stream(&dev, "export orders --from 4"));
     assert_eq!(empty.lines().count(), 3, "{empty}");
-    let later = exported(stream(&dev, "export orders --from-offset 3"));
+    let later = exported(stream(&dev, "export orders --from 3"));
     let replace = [
         "stream",
         "append",
@@ -172,7 +172,7 @@ fn refused_export_prints_no_start_line() {
 fn export_is_not_appended_as_plain_lines() {
     let dev = dev_with_cursor();
     let export = exported(stream(&dev, "export orders"));
-    for flag in ["--jsonl", "--producer=p"] {
+    for flag in ["--format=jsonl", "--producer=p"] {
         let error = dev
             .run_with_input(["stream", "append", "copy", flag], export.as_bytes())
             .expect_failure(1);
@@ -188,10 +188,7 @@ fn different_export_after_a_cut_needs_a_new_stream() {
     let cut: String = export.split_inclusive('\n').take(3).collect();
     dev.run_with_input(IMPORT, cut.as_bytes()).expect_failure(1);
     for offset in [1, 2] {
-        let other = exported(stream(
-            &dev,
-            &format!("export orders --from-offset {offset}"),
-        ));
+        let other = exported(stream(&dev, &format!("export orders --from {offset}")));
         let error = dev
             .run_with_input(IMPORT, other.as_bytes())
             .expect_failure(1);

@@ -158,7 +158,7 @@ impl ExampleSandbox {
                 self.shell("seq 50 | pyramid stream append orders --key a")
                     .ok();
             }
-            "stream remove-producer" => {
+            "stream producer remove" => {
                 self.shell("pyramid stream append orders tea --producer day-7")
                     .ok();
             }
@@ -283,11 +283,9 @@ fn shorten(line: &str) -> String {
     if line.starts_with("pyramid test-app") {
         return line.replace("50051", "1").replace("8081", "1") + " --timeout 1s";
     }
-    let line = line
-        .replace("--seconds 2", "--seconds 1")
-        .replace("--megabytes 10", "--megabytes 1");
-    if line == read {
-        format!("{read} --megabytes 1")
+    let line = line.replace("--seconds 2", "--seconds 1");
+    if line.starts_with(read) {
+        format!("{line} --megabytes 1")
     } else {
         line
     }
@@ -341,15 +339,14 @@ fn dev_help_groups_its_flags() {
     let expected = [
         "Options: --data-dir --replicas --output --help --version",
         "Subscription options: --subscribe --archived-only --at-least-once --park-to \
-         --park-max-in-a-row --filename --namespace --target",
+         --park-max-in-a-row --file --namespace --target",
         "Network options: --listen --admin-listen --local-listen --kafka --ops-listen \
-         --pusher-ops-listen --console-port --allow-host --expose",
+         --allow-host --expose",
         "Object store options: --object-store --store-prefix --store-endpoint --store-region \
          --store-ca --store-credentials",
-        "Chunk, disk and memory options: --chunk-bytes --chunk-age --archive-interval \
-         --max-wal-bytes --segment-bytes --max-memory-bytes --quota",
+        "Chunk, disk and memory options: --chunk-bytes --max-memory-bytes",
         "Deletion options: --recovery-window",
-        "Log options: --log --log-format",
+        "Log options: --log",
     ];
     for help_flag in ["-h", "--help"] {
         let help = run(command().args(["dev", help_flag])).ok();

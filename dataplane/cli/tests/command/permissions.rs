@@ -214,7 +214,7 @@ fn dev_with_reports() -> (DevProcess, String) {
         "issue",
         "--identity",
         "reports",
-        "--out",
+        "--out-dir",
         &reports,
     ];
     run(dev.command(issue).arg("--ca-dir").arg(dev.data_dir())).ok();

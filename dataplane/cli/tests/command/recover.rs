@@ -346,7 +346,7 @@ fn missing_chunk_leaves_no_hole() {
     assert!(!output.contains(advice), "{output}");
     for expected in [
         ".pyc is missing or damaged, so the recovery ends before it\n",
-        "\norders: offsets 0 to 1 (exclusive) are left out: `pyramid export orders --epoch 0 --from-offset 0`",
+        "\norders: offsets 0 to 1 (exclusive) are left out: `pyramid export orders --epoch 0 --from 0`",
         "\nThe recovery ends at ",
     ] {
         assert!(output.contains(expected), "{output}");
@@ -395,7 +395,7 @@ fn left_out_records_are_salvaged_without_their_cursors() {
         matches!(&findings[..], [only] if only.to_string().contains(advice)),
         "{findings:?}"
     );
-    let export = ["export", "orders", "--epoch", "0", "--from-offset", "1"];
+    let export = ["export", "orders", "--epoch", "0", "--from", "1"];
     assert_eq!(
         verified["abandoned"][0]["streams"][0]["command"],
         format!("pyramid {}", export.join(" "))
@@ -534,7 +534,7 @@ fn gap_of_a_recovery_fails_a_drain() {
         "{again}"
     );
     assert!(
-        again.contains("`pyramid stream read orders --from-offset N`"),
+        again.contains("`pyramid stream read orders --from N`"),
         "{again}"
     );
     assert!(dev.run(["drain"]).ok().starts_with("drained: "));

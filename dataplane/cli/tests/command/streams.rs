@@ -28,7 +28,7 @@ fn strip_timestamps(mut records: Vec<Value>) -> Vec<Value> {
 fn records_round_trip() {
     let dev = DevProcess::start().with_orders(&["tea", "two words"]);
     dev.run_with_input(
-        ["stream", "append", "orders", "--binary"],
+        ["stream", "append", "orders", "--format=binary"],
         b"line 1\n\nlast, \xff",
     )
     .ok();
@@ -40,7 +40,7 @@ fn records_round_trip() {
         "orders",
         "--file",
         path_str(&file),
-        "--jsonl",
+        "--format=jsonl",
         "--header",
         "a=b=c",
     ];
@@ -71,7 +71,13 @@ fn records_round_trip() {
 fn export_is_imported_faithfully_and_only_once() {
     let dev = DevProcess::start().with_orders(&["two\r\nlines", ""]);
     dev.run_with_input(
-        ["stream", "append", "orders", "--binary", "--header=a=b"],
+        [
+            "stream",
+            "append",
+            "orders",
+            "--format=binary",
+            "--header=a=b",
+        ],
         b"\0\xff",
     )
     .ok();
@@ -191,53 +197,35 @@ fn read_flags_select_the_range() {
         .run(["stream", "info", "orders", "--output", "json"])
         .json()[0]["last_time_ms"]
         .to_string();
-    // `--max-records` can stop in the middle of an append.
+    // `--limit` can stop in the middle of an append.
     dev.run(["stream", "create", "pairs"]).ok();
     for [one, other] in [["a", "b"], ["c", "d"]] {
         dev.run(["stream", "append", "pairs", one, other]).ok();
     }
     let cases: [(&[&str], &str); 20] = [
-        (&["read", "pairs", "--max-records", "3"], "a b c"),
+        (&["read", "pairs", "--limit", "3"], "a b c"),
         (&["read", "orders"], "0 1 2 3 4"),
-        (&["read", "orders", "--from-offset", "3"], "3 4"),
-        (&["read", "orders", "--from-offset", "5"], ""),
-        (
-            &["read", "orders", "--from-offset", "1", "--max-records", "2"],
-            "1 2",
-        ),
+        (&["read", "orders", "--from", "3"], "3 4"),
+        (&["read", "orders", "--from", "5"], ""),
+        (&["read", "orders", "--from", "1", "--limit", "2"], "1 2"),
         (&["read", "orders", "--last", "2"], "3 4"),
-        (&["read", "orders", "--from-time", &time_ms], "0 1 2 3 4"),
+        (&["read", "orders", "--since", &time_ms], "0 1 2 3 4"),
         (&["tail", "orders", "--last", "1"], "4"),
         (&["tail", "orders"], "0 1 2 3 4"),
-        (&["read", "orders", "--from-time", "1d"], "0 1 2 3 4"),
+        (&["read", "orders", "--since", "1d"], "0 1 2 3 4"),
+        (&["read", "orders", "--since=+1d", "-f", "--to=5"], ""),
+        (&["read", "orders", "--until", "1d"], ""),
+        (&["read", "orders", "--until", &time_ms], ""),
         (
-            &["read", "orders", "--from-time=+1d", "-f", "--to-offset=5"],
-            "",
-        ),
-        (&["read", "orders", "--to-time", "1d"], ""),
-        (&["read", "orders", "--to-time", &time_ms], ""),
-        (
-            &["tail", "orders", "--to-time=+1d", "-f", "--to-offset=5"],
+            &["tail", "orders", "--until=+1d", "-f", "--to=5"],
             "0 1 2 3 4",
         ),
-        (
-            &["read", "orders", "--from-offset", "1", "--to-offset", "3"],
-            "1 2",
-        ),
-        (
-            &["read", "orders", "--from-offset", "3", "--to-offset", "3"],
-            "",
-        ),
-        (&["read", "orders", "--to-offset", "99"], "0 1 2 3 4"),
-        (
-            &["read", "orders", "--to-offset", "5", "--follow"],
-            "0 1 2 3 4",
-        ),
-        (
-            &["tail", "orders", "--last", "2", "--to-offset", "3"],
-            "1 2",
-        ),
-        (&["tail", "orders", "--to-time", &time_ms], ""),
+        (&["read", "orders", "--from", "1", "--to", "3"], "1 2"),
+        (&["read", "orders", "--from", "3", "--to", "3"], ""),
+        (&["read", "orders", "--to", "99"], "0 1 2 3 4"),
+        (&["read", "orders", "--to", "5", "--follow"], "0 1 2 3 4"),
+        (&["tail", "orders", "--last", "2", "--to", "3"], "1 2"),
+        (&["tail", "orders", "--until", &time_ms], ""),
     ];
     for (arguments, expected) in cases {
         let mut command = dev.command(["stream"]);
@@ -253,7 +241,7 @@ fn read_flags_select_the_range() {
 #[test]
 fn future_time_needs_follow() {
     let dev = DevProcess::start().with_orders(&["tea"]);
-    for flag in ["--from-time", "--to-time"] {
+    for flag in ["--since", "--until"] {
         let error = dev
             .run(["stream", "read", "orders", flag, "+1d"])
             .expect_failure(2);
@@ -295,16 +283,16 @@ fn headers_are_filtered_before_records_are_counted() {
     assert_prints("read orders --header shop", "a b c d e f");
     assert_prints("read orders --header shop=2 --header paid", "c d");
     assert_prints("read orders --header shop=2 --header other", "");
-    assert_prints("read orders --header shop=1 --max-records 3", "a b e");
+    assert_prints("read orders --header shop=1 --limit 3", "a b e");
     assert_prints("read orders --header shop=1 --last 3", "b e f");
-    assert_prints("read orders --header shop --last 3 --max-records 2", "d e");
-    assert_prints("tail orders --header shop --last 2 --to-offset 1503", "b c");
+    assert_prints("read orders --header shop --last 3 --limit 2", "d e");
+    assert_prints("tail orders --header shop --last 2 --to 1503", "b c");
     assert_prints("tail orders --header shop --last 0", "");
     assert_prints("tail orders --header other", "");
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     dev.run(["stream", "trim", "orders", "1", "--yes"]).ok();
     assert_prints("tail orders --header shop", "b c d e f");
-    assert_prints("tail orders --header shop --to-offset 0", "");
+    assert_prints("tail orders --header shop --to 0", "");
 }
 
 #[test]
@@ -312,15 +300,7 @@ fn follow_stops_at_the_end() {
     let dev = DevProcess::start().with_orders(&["a"]);
     dev.run(["stream", "append", "orders", "b", "--header", "shop=1"])
         .ok();
-    let mut tail = dev.command([
-        "tail",
-        "orders",
-        "-f",
-        "--header",
-        "shop",
-        "--to-offset",
-        "4",
-    ]);
+    let mut tail = dev.command(["tail", "orders", "-f", "--header", "shop", "--to", "4"]);
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     let mut stdout = BufReader::new(tail.0.stdout.take().unwrap());
     let mut printed = String::new();
@@ -333,7 +313,7 @@ fn follow_stops_at_the_end() {
     assert_eq!(printed, "b\nd");
     // No later record arrives, so the clock ends this read.
     let read = dev
-        .run(["stream", "read", "orders", "-f", "--to-time", "+1ms"])
+        .run(["stream", "read", "orders", "-f", "--until", "+1ms"])
         .ok();
     assert_eq!(read, "a\nb\nc\nd\ne\n");
 }
@@ -513,7 +493,7 @@ fn repeated_append_with_a_removed_producer_fails() {
     let dev = DevProcess::start().with_orders(&[]);
     let append = |name| dev.run(["stream", "append", "orders", "tea", "--producer", name]);
     let remove = |which| {
-        dev.run(["stream", "remove-producer", "orders", which, "--yes"])
+        dev.run(["stream", "producer", "remove", "orders", which, "--yes"])
             .ok()
     };
     for name in ["day-1", "day-2", "day-3"] {
@@ -521,20 +501,14 @@ fn repeated_append_with_a_removed_producer_fails() {
     }
     assert_eq!(remove("day-1"), "removed 1 producer from orders\n");
     let error = dev
-        .run(["stream", "remove-producer", "orders", "day-1", "--yes"])
+        .run(["stream", "producer", "remove", "orders", "day-1", "--yes"])
         .expect_failure(1);
     assert!(
         error.contains("orders has no producer \"day-1\"; nothing was removed"),
         "{error}"
     );
     let of_other = [
-        "stream",
-        "remove-producer",
-        "orders",
-        "--all",
-        "--owner",
-        "app",
-        "--yes",
+        "stream", "producer", "remove", "orders", "--all", "--owner", "app", "--yes",
     ];
     let error = dev.run(of_other).expect_failure(1);
     assert!(
@@ -652,9 +626,9 @@ fn stream_is_trimmed_and_removed() {
     assert!(trimmed.ends_with(undo), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");
     let error = dev
-        .run(["stream", "read", "orders", "--from-offset", "1"])
+        .run(["stream", "read", "orders", "--from", "1"])
         .expect_failure(1);
-    assert!(error.contains("resume with --from-offset 2"), "{error}");
+    assert!(error.contains("resume with --from 2"), "{error}");
 
     let error = dev.run(["stream", "rm", "orders"]).expect_failure(1);
     assert!(
@@ -721,20 +695,12 @@ fn printed_position_is_accepted_as_an_offset() {
         .run(["stream", "read", "orders", "--output", "json"])
         .json();
     let [second, fourth] = [0, 2].map(|index| records[index]["next"].as_str().unwrap());
-    let range = [
-        "stream",
-        "read",
-        "orders",
-        "--from-offset",
-        second,
-        "--to-offset",
-        fourth,
-    ];
+    let range = ["stream", "read", "orders", "--from", second, "--to", fourth];
     assert_eq!(dev.run(range).ok(), "b\nc\n");
 
     let (id, rest) = second.split_once(':').unwrap();
     let other = format!("{}:{rest}", if id == "1" { 2 } else { 1 });
-    for flag in ["--from-offset", "--to-offset"] {
+    for flag in ["--from", "--to"] {
         dev.run(["stream", "read", "orders", flag, &other])
             .expect_failure(1);
     }

@@ -300,7 +300,7 @@ fn one_skip_ends_a_run_of_bad_records() {
     let skip = |rest: &str| {
         sub(
             &dev,
-            &format!("skip dev-orders --stream orders --offset {first} --to-offset {rest}"),
+            &format!("skip dev-orders --stream orders --offset {first} --to {rest}"),
         )
     };
     for (rest, code, expected) in [
@@ -475,9 +475,7 @@ fn guarantee_is_declared_kept_and_immutable() {
     let apply = format!("{apply} --at-least-once");
     assert!(refused(&apply).contains("has the guarantee ExactlyOnce"));
     assert!(refused(&format!("{apply} --mode Broadcast")).contains("needs --mode Exclusive"));
-    assert!(
-        refused("replay dev-orders --from-offset 0").contains("docs/guides/change-a-database.md")
-    );
+    assert!(refused("replay dev-orders --from 0").contains("docs/guides/change-a-database.md"));
 }
 
 #[test]
@@ -490,20 +488,20 @@ fn replay_moves_only_back_and_needs_no_pusher() {
     sub(&dev, &format!("{apply} --shards 2 --start-from Latest")).ok();
     let replay = |flags: &str| sub(&dev, &format!("replay mailer {flags}"));
     for (flags, expected) in [
-        ("--from-offset 1", "pass --stream"),
-        ("--stream x --from-offset 1", "does not deliver stream x"),
-        ("--stream orders --from-offset 0", "must be from 1 to 4"),
-        ("--stream orders --from-offset 5", "must be from 1 to 4"),
-        ("--stream orders --from-offset 1", "pass --yes"),
+        ("--from 1", "pass --stream"),
+        ("--stream x --from 1", "does not deliver stream x"),
+        ("--stream orders --from 0", "must be from 1 to 4"),
+        ("--stream orders --from 5", "must be from 1 to 4"),
+        ("--stream orders --from 1", "pass --yes"),
     ] {
         let error = replay(flags).expect_failure(1);
         assert!(error.contains(expected), "{flags}: {error}");
     }
     for (offset, expected) in [(4, "moved 2 "), (2, "moved 2 "), (3, "nothing moved ")] {
-        let result = replay(&format!("--stream orders --from-offset {offset} --yes"));
+        let result = replay(&format!("--stream orders --from {offset} --yes"));
         assert!(result.stdout.starts_with(expected), "{result:?}");
     }
-    let result = replay("--from-time 1d --yes");
+    let result = replay("--since 1d --yes");
     let expected = "moved 2 shards of stream orders to offset 1\n\
                     moved 2 shards of stream other to offset 0\n";
     assert_eq!(result.stdout, expected, "{result:?}");
@@ -578,7 +576,7 @@ fn concurrent_changes_and_apply_keep_every_skip() {
     });
     let park = format!("{apply} --park-to parked");
     assert_eq!(sub(&dev, &park).ok(), "updated subscription billing\n");
-    let status = sub(&dev, "status billing --max-rows 1 --output json")
+    let status = sub(&dev, "status billing --limit 1 --output json")
         .json()
         .remove(0);
     let fields = [
@@ -672,7 +670,7 @@ fn shards_are_raised_kept_and_never_lowered() {
     );
     dev.run(["stream", "append", "orders", "--key=%00%C8", "d", "e", "f"])
         .ok();
-    let typo = "skip billing --stream orders --offset 3 --to-offset 6 --key kk --reason x --yes";
+    let typo = "skip billing --stream orders --offset 3 --to 6 --key kk --reason x --yes";
     let error = sub(&dev, typo).expect_failure(1);
     assert!(
         error.contains("the record at offset 3 has the key %00%C8, not kk"),
@@ -682,10 +680,7 @@ fn shards_are_raised_kept_and_never_lowered() {
         error.contains("no record in the range has the key kk"),
         "{error}"
     );
-    let skipped = sub(
-        &dev,
-        &format!("skip {record} --to-offset 5 --reason x --yes"),
-    );
+    let skipped = sub(&dev, &format!("skip {record} --to 5 --reason x --yes"));
     assert!(
         skipped
             .stderr

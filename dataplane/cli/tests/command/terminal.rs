@@ -61,8 +61,11 @@ fn records_are_escaped_only_on_a_terminal() {
         &format!("{HOSTILE}={HOSTILE}"),
     ])
     .ok();
-    dev.run_with_input(["stream", "append", "orders", "--binary"], b"\x9b2J\xff")
-        .ok();
+    dev.run_with_input(
+        ["stream", "append", "orders", "--format=binary"],
+        b"\x9b2J\xff",
+    )
+    .ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     let chunk = dev.objects("pyc").remove(0);
     let kek = dev.data_dir().join("kek");
@@ -179,13 +182,7 @@ fn long_scan_shows_progress_until_a_record_matches() {
     .ok();
     let read = |from| {
         let arguments = [
-            "stream",
-            "read",
-            "orders",
-            "--header",
-            "wanted",
-            "--from-offset",
-            from,
+            "stream", "read", "orders", "--header", "wanted", "--from", from,
         ];
         run_on_terminal(dev.command(arguments), OnTerminal::Both).1
     };

@@ -166,7 +166,7 @@ fn certificate_issue_validates_identity_and_directory() {
             "issue",
             "--identity",
             identity,
-            "--out",
+            "--out-dir",
             path_str(out),
         ]);
         issue.arg("--ca-dir").arg(ca_dir);

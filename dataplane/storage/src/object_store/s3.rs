@@ -76,6 +76,8 @@ pub struct S3Store {
     clock: Arc<dyn Clock>,
     /// Whether the versioning warning has been logged.
     has_logged_versioning: AtomicBool,
+    /// Whether the error about a lifecycle rule has been logged.
+    has_logged_expiration: AtomicBool,
 }
 
 impl fmt::Debug for S3Store {
@@ -105,6 +107,7 @@ impl S3Store {
             credentials,
             clock: Arc::new(SystemClock),
             has_logged_versioning: AtomicBool::new(false),
+            has_logged_expiration: AtomicBool::new(false),
         })
     }
 
@@ -264,6 +267,21 @@ impl S3Store {
         }
     }
 
+    /// Logs one error if a put response announces that the object will expire. The put still
+    /// succeeds, because an object that expires later is safer than none.
+    fn report_expiration(&self, expiration: Option<&str>) {
+        // Directory buckets can return "NotImplemented" instead of a date.
+        let will_expire = expiration.is_some_and(|text| text.contains("expiry-date="));
+        if will_expire && !self.has_logged_expiration.swap(true, Ordering::Relaxed) {
+            tracing::error!(
+                bucket = %self.bucket,
+                expiration,
+                "a lifecycle rule of the bucket will delete the Writer's objects, which destroys \
+                 records; exclude the prefix from the rule, and set a retention on streams instead"
+            );
+        }
+    }
+
     fn invalid_response_error(
         &self,
         action: &'static str,
@@ -319,6 +337,7 @@ impl ObjectStore for S3Store {
             other => other,
         }?;
         self.warn_if_versioned(done.version_id());
+        self.report_expiration(done.expiration());
         done.e_tag().map(Version::new).ok_or_else(|| {
             self.invalid_response_error("put", key, "a response without the object's ETag")
         })

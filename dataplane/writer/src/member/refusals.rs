@@ -373,7 +373,7 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
         ControlRefusal::PositionsLost => Refusal::new(
             Reason::CursorsLost,
             "the stream lost the positions of its subscriptions in a recovery; choose the start with \
-             `pyramid sub replay` and --from-offset or --from-time",
+             `pyramid sub replay` and --from or --since",
         ),
         ControlRefusal::Drained => refusal(AppendRefusal::Drained),
         ControlRefusal::FeatureLevelDowngrade { level } => Refusal::new(

@@ -136,16 +136,12 @@ fn write_replication(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::R
     gauges! { scrape;
         "voters" = members.as_ref().map(|it| count(it.voters.len())),
             "Number of voters of the Writer. Stable";
-        "learners" = members.as_ref().map(|it| count(it.nodes.keys().filter(|id| !it.is_voter(**id)).count())),
-            "Number of members that receive the log but do not vote";
         "voters_acknowledging" = is_judging.then(|| count(others + usize::from(own))),
             "Number of voters that can acknowledge appends, including this one; absent on \
              followers. Stable";
         "replicas_diverged" = consensus.map(|_| count(peers.iter().filter(|it| it.is_diverged).count())),
             "Number of other members whose state differed from this replica's at the same log \
              index. Stable";
-        "too_far_behind" = consensus.map(|consensus| u64::from(consensus.is_too_far_behind())),
-            "1 while this replica must install a snapshot because the leader has purged the log that it needs";
         "fenced" = fence.map(|fence| u64::from(fence.is_some())),
             "1 if this replica serves nothing because it is fenced or was removed. Stable";
         "feature_level" = member.map(|it| u64::from(it.view.read(|state, _| state.feature_level()))),

@@ -347,7 +347,7 @@ fn export_command(name: Option<&str>, id: StreamId, epoch: u64, from: Offset) ->
     let stream = name
         .filter(is_plain)
         .map_or_else(|| format!("'#{id}'"), str::to_owned);
-    format!("pyramid export {stream} --epoch {epoch} --from-offset {from}")
+    format!("pyramid export {stream} --epoch {epoch} --from {from}")
 }
 
 #[cfg(test)]
@@ -369,7 +369,7 @@ mod tests {
         ] {
             assert_eq!(
                 export_command(name, id(7), 0, Offset::new(5)),
-                format!("pyramid export {expected} --epoch 0 --from-offset 5")
+                format!("pyramid export {expected} --epoch 0 --from 5")
             );
         }
     }

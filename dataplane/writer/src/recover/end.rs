@@ -68,7 +68,7 @@ pub(super) async fn choose(
     if let Some(time_ms) = until_ms.filter(|time_ms| has_mismatch || *time_ms < newest.time_ms()) {
         limit = Limit::until(time_ms, &newest);
         let Some(earlier) = Box::pin(replay::until(scanner, listing, &limit)).await? else {
-            let earliest_ms = Box::pin(replay::earliest_ms(scanner, listing)).await?;
+            let earliest_ms = Box::pin(replay::earliest_ms(scanner, listing, &newest)).await?;
             return Err(Error::BeforeWindow {
                 earliest_ms: earliest_ms.unwrap_or(newest.time_ms()),
             });

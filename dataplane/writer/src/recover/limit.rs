@@ -39,9 +39,9 @@ impl Limit {
 
     pub(super) fn allows(&self, (epoch, index): (u64, u64), time_ms: u64, running_ms: u64) -> bool {
         let recovery = self.recoveries.iter().find(|start| start.epoch > epoch);
-        index < self.next_index
-            && time_ms <= self.time_ms
-            && recovery.is_none_or(|start| running_ms <= start.running_ms)
+        // A rebuild from chunks has left out the whole log, even the entries at running time 0.
+        let keeps = |it: &EpochStart| index < it.abandoned_index && running_ms <= it.running_ms;
+        index < self.next_index && time_ms <= self.time_ms && recovery.is_none_or(keeps)
     }
 
     pub(super) fn allows_state(&self, state: &State) -> bool {

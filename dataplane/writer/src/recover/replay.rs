@@ -180,17 +180,20 @@ pub(super) async fn until(
     Ok(Some((replay, causes.collect())))
 }
 
-/// Returns the log time of the oldest complete state that the listed objects lead to.
+/// Returns the log time of the oldest complete state in the history of `newest` that the listed
+/// objects lead to.
 pub(super) async fn earliest_ms(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
+    newest: &State,
 ) -> Result<Option<u64>, Error> {
     let limit = Limit {
         ends_when_complete: true,
-        ..Limit::NONE
+        ..Limit::until(u64::MAX, newest)
     };
     for snapshot in listing.starts() {
-        let Some(state) = scanner.start_state(snapshot).await? else {
+        let state = scanner.start_state(snapshot).await?;
+        let Some(state) = state.filter(|it| limit.allows_state(it)) else {
             continue;
         };
         let mut replay = RecoveredLog::of(state);

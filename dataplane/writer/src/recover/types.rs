@@ -194,10 +194,10 @@ pub enum Error {
         /// What is wrong with the newest object that could not be used.
         reason: String,
     },
-    /// The objects of the requested time are deleted, or need another key.
+    /// The objects of the requested time are deleted or abandoned, or need another key.
     #[error(
         "the store has no readable snapshot and archive for that time, so it is before the \
-         recovery window or needs an older key"
+         recovery window or a rebuild from chunks, or needs an older key"
     )]
     BeforeWindow {
         /// The earliest log time that can be requested.

@@ -96,7 +96,7 @@ impl Finding {
         let object = key.map_or("a chunk", ObjectKey::as_str);
         let message = format!(
             "{object} is missing or damaged, so offsets {from} to {to} (exclusive) of {stream} \
-             cannot be read: restore it, or run `pyramid stream read {stream} --from-offset {from}` \
+             cannot be read: restore it, or run `pyramid stream read {stream} --from {from}` \
              so that the Writer notices, and then `pyramid stream accept-loss {stream}`"
         );
         Self {

@@ -19,7 +19,7 @@ mod owners;
 mod planted;
 mod positions;
 mod prefix;
-mod refused;
+pub(crate) mod refused;
 mod siblings;
 mod uploads;
 mod verify;

@@ -146,7 +146,7 @@ async fn replay(cluster: &Cluster) -> anyhow::Result<()> {
     system
         .kubectl(&["create", "rolebinding", NAMESPACE, role, &account])
         .await?;
-    let command = "pyramid sub replay orders-projector --from-time 1d --yes";
+    let command = "pyramid sub replay orders-projector --since 1d --yes";
     let printed = alice.shell(cluster, command).await?;
     ensure!(printed.contains("moved 8 shards"), "{printed}");
     system

@@ -19,8 +19,9 @@ use pyramid_storage::{chunk, object_store};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use super::ledger::Ledger;
 use super::metrics::PodMetrics;
-use super::recovery::{CHUNK_SUFFIX, KEYS_DOC, wait_for_uploads};
+use super::recovery::{CHUNK_SUFFIX, KEYS_DOC, ShellUser, rotate_key, wait_for_uploads};
 use super::replicas::ReplicatedWriter;
 use super::shop::{Shop, TIMEOUT_FLAG};
 use super::timed;
@@ -38,6 +39,10 @@ const RATE: u64 = 40;
 const CHUNK_AGE_VALUE: &str = "--set defaultWriter.spec.chunks.maxAgeSeconds=5";
 /// The chart value that ends the time for a rollback.
 const LEVEL_DELAY_VALUE: &str = "--set writer.featureLevelDelaySeconds=0";
+/// The chart values with which erasures complete soon. They are set last, so that the snapshots and
+/// the archive of the revision are still there when the bucket is verified.
+const SHORT_WINDOW_VALUES: &str = "--set writer.chunkURLLifetimeSeconds=5 \
+                                   --set defaultWriter.spec.objectStore.recoveryWindowSeconds=5";
 
 /// The archives of the checkout's images, from its root.
 const CHECKOUT_IMAGES_DIR: &str = "target/test-images";
@@ -55,25 +60,32 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
     let start = UpgradeTrial::start(cluster, revision).boxed_local();
     let trial = run_phase(cluster, "install the revision", start).await?;
     let level = trial.feature_level().await?;
+    let dir = TestDir::new()?;
+    let user = ShellUser {
+        cluster,
+        home: dir.join("home"),
+    };
+    let open = Ledger::open(&user).boxed_local();
+    let ledger = run_phase(cluster, "start the ledger", open).await?;
+    let check_load = async |level: u32| {
+        ledger.run_round().boxed_local().await?;
+        trial.check_load(level).await
+    };
+    let rotate = async {
+        user.shell(&key_backup_script()?).await?;
+        rotate_key(&user).await
+    };
     let phases = [
-        (
-            "load on the revision",
-            trial.check_load(level).boxed_local(),
-        ),
-        ("upgrade", trial.upgrade().boxed_local()),
-        (
-            "load after the upgrade",
-            trial.check_load(level).boxed_local(),
-        ),
+        ("load on the revision", check_load(level).boxed_local()),
+        ("upgrade", trial.upgrade("").boxed_local()),
+        ("rotate the key", rotate.boxed_local()),
+        ("load after the upgrade", check_load(level).boxed_local()),
         ("roll back", trial.roll_back().boxed_local()),
-        (
-            "load after the rollback",
-            trial.check_load(level).boxed_local(),
-        ),
-        ("upgrade again", trial.upgrade().boxed_local()),
+        ("load after the rollback", check_load(level).boxed_local()),
+        ("upgrade again", trial.upgrade("").boxed_local()),
         (
             "load after the second upgrade",
-            trial.check_load(level).boxed_local(),
+            check_load(level).boxed_local(),
         ),
         (
             "raise the feature level",
@@ -81,7 +93,7 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
         ),
         (
             "load at the newest level",
-            trial.check_load(FEATURE_LEVEL_MAX).boxed_local(),
+            check_load(FEATURE_LEVEL_MAX).boxed_local(),
         ),
         (
             "find a chunk of the newest version",
@@ -92,6 +104,14 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
             trial.read_history().boxed_local(),
         ),
         ("verify the bucket", verify_bucket(cluster).boxed_local()),
+        (
+            "shorten the recovery window",
+            trial.upgrade(SHORT_WINDOW_VALUES).boxed_local(),
+        ),
+        (
+            "complete the erasures",
+            ledger.wait_for_erasures().boxed_local(),
+        ),
     ];
     for (name, phase) in phases {
         run_phase(cluster, name, phase).await?;
@@ -363,8 +383,9 @@ impl<'a> UpgradeTrial<'a> {
         self.writer.wait_healthy(3).await.map(drop)
     }
 
-    async fn upgrade(&self) -> anyhow::Result<()> {
-        self.cluster.shell(UPGRADE_SCRIPT).await?;
+    async fn upgrade(&self, values: &str) -> anyhow::Result<()> {
+        let script = format!("{} {values}", UPGRADE_SCRIPT.trim_end());
+        self.cluster.shell(&script).await?;
         wait_as_documented(self.cluster).await?;
         self.wait_programs(&self.new).await
     }
@@ -519,12 +540,16 @@ async fn check_newest_chunk(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The checkout's CLI plans a recovery from the bucket, and reads all chunks of both builds.
-async fn verify_bucket(cluster: &Cluster) -> anyhow::Result<()> {
-    let dir = TestDir::new()?;
+fn key_backup_script() -> anyhow::Result<String> {
     let backup = shell_blocks(KEYS_DOC)
         .into_iter()
         .find(|it| it.heading == "Back up the key");
+    Ok(backup.context("the guide has no backup of the key")?.lines)
+}
+
+/// The checkout's CLI plans a recovery from the bucket, and reads all chunks of both builds.
+async fn verify_bucket(cluster: &Cluster) -> anyhow::Result<()> {
+    let dir = TestDir::new()?;
     let script = format!(
         r#"export BACKUP='{backup_dir}'
         {back_up_key}
@@ -535,7 +560,7 @@ async fn verify_bucket(cluster: &Cluster) -> anyhow::Result<()> {
           --store-prefix pyramid-system/default --store-endpoint 'http://{address}' \
           --store-credentials "$BACKUP""#,
         backup_dir = dir.join("backup").display(),
-        back_up_key = backup.context("the guide has no backup of the key")?.lines,
+        back_up_key = key_backup_script()?,
         pyramid = program("pyramid")?.display(),
         address = cluster.s3().address(),
     );

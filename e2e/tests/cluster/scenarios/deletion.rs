@@ -150,7 +150,7 @@ pub(crate) async fn deleted_stream_loses_its_records(cluster: &Cluster) -> anyho
     shop.kubectl(&["delete", TIMEOUT_FLAG, object]).await?;
     shop.wait_event(
         &uid,
-        "StreamPurged",
+        "StreamErased",
         "leave the bucket after the recovery window",
     )
     .await?;
@@ -192,7 +192,7 @@ pub(crate) async fn replaced_stream_halts_its_consumer(cluster: &Cluster) -> any
 
     let words = format!("the stream was recreated with id {now}");
     for condition in ["Delivering", "Ready"] {
-        shop.wait_condition(SUBSCRIPTION, condition, "False/StreamRecreated", &words)
+        shop.wait_condition(SUBSCRIPTION, condition, "False/Halted", &words)
             .await?;
     }
     let table = shop.check(CONSUMER_DEPLOYMENT).await?;
@@ -302,14 +302,15 @@ pub(crate) async fn recreated_namespace_needs_approval(cluster: &Cluster) -> any
     let shop = shop_with_two_streams(cluster).await?;
     for stream in [ADOPTED_STREAM, ERASED_STREAM] {
         let hint = "pyramid.dev/approved-namespaces=";
-        shop.wait_condition(stream, "Accepted", "False/NamespaceRecreated", hint)
+        shop.wait_condition(stream, "Accepted", "False/NamespaceNotApproved", hint)
             .await?;
     }
-    annotate(format!("pyramid.dev/purge-streams={erased}")).await?;
+    annotate(format!("pyramid.dev/erase-streams={erased}")).await?;
     shop.wait_ready(&[ERASED_STREAM]).await?;
     let now = id(&shop, ERASED_STREAM).await?;
     ensure!(now != erased, "stream id {now} was reused");
-    shop.wait_condition(ADOPTED_STREAM, "Ready", "False/NamespaceRecreated", "")
+    let cause = "from a deleted namespace";
+    shop.wait_condition(ADOPTED_STREAM, "Ready", "False/NamespaceNotApproved", cause)
         .await?;
 
     let uid = [
@@ -384,7 +385,8 @@ pub(crate) async fn deleted_writer_loses_its_volume(cluster: &Cluster) -> anyhow
         "apiVersion: pyramid.dev/v1\n\
          kind: Writer\n\
          metadata: {{name: brief}}\n\
-         spec:\n  storage: {{size: 1Gi, deletionPolicy: Delete}}\n  objectStore:\n    \
+         spec:\n  replicas: 1\n  \
+         storage: {{size: 1Gi, deletionPolicy: Delete}}\n  objectStore:\n    \
          bucket: {BUCKET}\n    endpoint: {ENDPOINT}\n    prefix: brief\n    \
          credentialsSecretRef: {{name: bucket}}\n    caConfigMapRef: {{name: brief-ca}}\n"
     );
@@ -418,7 +420,7 @@ pub(crate) async fn deleted_writer_loses_its_volume(cluster: &Cluster) -> anyhow
         .await?;
     patch(r#"[{"op": "replace", "path": "/spec/storage/size", "value": "1Gi"}]"#).await?;
     system
-        .wait_condition(name, "StorageReady", "True/VolumesBound", "")
+        .wait_condition(name, "StorageReady", "True/AsExpected", "")
         .await?;
     let volumes = async || system.kubectl(&["get", "pvc", "-o", "name"]).await;
     ensure!(

@@ -123,7 +123,7 @@ pub(crate) async fn kubectl_explains_kinds_and_fields(cluster: &Cluster) -> anyh
         ),
         (
             "stream.spec.deletionPolicy",
-            "Delete purges them from the Writer and the bucket",
+            "Delete erases them from the Writer and the bucket",
         ),
         ("stream.spec.deletionPolicy", "ENUM: Retain Delete"),
         (

@@ -60,7 +60,7 @@ pub(crate) async fn poison_is_retried_skipped_and_parked(cluster: &Cluster) -> a
         NAME,
         "--stream=orders",
         "--offset=1",
-        "--to-offset=3",
+        "--to=3",
     ];
     alice
         .pyramid(&[&skip[..], &["--reason=test", "--yes"]].concat())
@@ -136,12 +136,13 @@ async fn retry(shop: &Shop<'_>, alice: &CliUser) -> anyhow::Result<()> {
     shop.wait_condition(
         SUBSCRIPTION,
         "Delivering",
-        "False/Rejected",
+        "False/Halted",
         "pyramid sub skip",
     )
     .await?;
     let message = "{.status.conditions[?(@.type=='Delivering')].message}";
     let before = shop.get(&[SUBSCRIPTION], message).await?;
+    ensure!(before.contains("HALTED_REJECTED"), "{before}");
     alice.pyramid(&["sub", "retry", NAME]).await?;
     let is_rejected_again = async || {
         let now = shop.get(&[SUBSCRIPTION], message).await?;

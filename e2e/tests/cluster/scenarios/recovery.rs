@@ -55,13 +55,13 @@ const ARCHIVE_SUFFIX: &str = ".pya";
 pub(super) const CHUNK_SUFFIX: &str = ".pyc";
 
 /// A user with a shell and a home directory outside the cluster.
-struct ShellUser<'a> {
-    cluster: &'a Cluster,
-    home: PathBuf,
+pub(super) struct ShellUser<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) home: PathBuf,
 }
 
 impl ShellUser<'_> {
-    async fn shell(&self, lines: &str) -> anyhow::Result<String> {
+    pub(super) async fn shell(&self, lines: &str) -> anyhow::Result<String> {
         let pyramid = program("pyramid")?;
         let programs = pyramid
             .parent()
@@ -137,8 +137,8 @@ fn guide() -> anyhow::Result<Guide> {
     })
 }
 
-/// Rotates the key by the guide and ends the recovery window, so that a recovery needs the new key.
-async fn rotate_key(user: &ShellUser<'_>) -> anyhow::Result<()> {
+/// Rotates the key by the guide, and waits until the old one is retiring.
+pub(super) async fn rotate_key(user: &ShellUser<'_>) -> anyhow::Result<()> {
     for block in shell_blocks(KEYS_DOC) {
         if block.heading == "Rotate the key" {
             user.shell(&block.lines).await?;
@@ -152,7 +152,11 @@ async fn rotate_key(user: &ShellUser<'_>) -> anyhow::Result<()> {
     };
     user.cluster
         .wait_for("the old key is retiring", DEADLINE, is_retiring)
-        .await?;
+        .await
+}
+
+/// Ends the recovery window after a rotation, so that a recovery needs the new key.
+async fn retire_old_key(user: &ShellUser<'_>) -> anyhow::Result<()> {
     let end_window = user.shell("pyramid keys end-window --yes --namespace pyramid-system");
     let ended = timeout(DEADLINE, end_window)
         .await
@@ -201,6 +205,7 @@ async fn recover_from_lost_cluster(user: &ShellUser<'_>) -> anyhow::Result<()> {
     user.append_and_ship(&shop, "coffee", 2).await?;
     user.shell(keep).await?;
     Box::pin(rotate_key(user)).await?;
+    Box::pin(retire_old_key(user)).await?;
     let stream_id = shop.stream_id().await?;
     let before = bootstrap(&shop).await?;
     let volume = [

@@ -296,7 +296,7 @@ async fn force_delete(home: &Shop<'_>) -> anyhow::Result<()> {
     home.wait_condition(
         BLOCKED_STREAM,
         "Deleting",
-        "True/WriterUnreachable",
+        "True/AdminUnreachable",
         "no response from",
     )
     .await?;

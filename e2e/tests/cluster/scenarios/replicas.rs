@@ -397,7 +397,7 @@ pub(crate) async fn killed_leader_loses_no_order(cluster: &Cluster) -> anyhow::R
     let shop = Shop::new(cluster, "failover").await?;
     writer
         .home
-        .apply(&format!("{}  replicas: 3\n", dedicated_writer(writer.name)))
+        .apply(&dedicated_writer(writer.name).replace("  replicas: 1\n", ""))
         .await?;
     let bound = "spec: {writerRef: {name: failover, namespace: pyramid-system}}\n";
     shop.apply(&format!("{}{bound}", example("stream")?))
@@ -504,7 +504,7 @@ pub(crate) async fn second_drain_waits(cluster: &Cluster) -> anyhow::Result<()> 
     writer.lead_elsewhere().await?;
     writer
         .home
-        .wait_condition(&writer.object(), "ReplicasSpread", "True/Spread", "")
+        .wait_condition(&writer.object(), "ReplicasSpread", "True/AsExpected", "")
         .await?;
     let drain = async |number: u8| {
         let node = cluster.node(number)?.name();
@@ -573,7 +573,7 @@ pub(crate) async fn damaged_volume_is_replaced(cluster: &Cluster) -> anyhow::Res
         writer
             .follow_advice(
                 "Stalled",
-                "True/VolumeDamaged",
+                "True/VolumeUnusable",
                 "pyramid.dev/replace-volumes=",
             )
             .await?;
@@ -673,8 +673,8 @@ pub(crate) async fn leader_dies_with_its_node(cluster: &Cluster) -> anyhow::Resu
         .wait_condition(
             &writer.object(),
             "ReplicasSpread",
-            "False/SharedNode",
-            "2 of 3",
+            "False/MajorityColocated",
+            "2 of 3 replicas, so appends stop if it fails; once another node",
         )
         .await?;
     cluster
@@ -689,7 +689,7 @@ pub(crate) async fn leader_dies_with_its_node(cluster: &Cluster) -> anyhow::Resu
     writer.replace_claims(moved.as_slice()).await?;
     writer
         .home
-        .wait_condition(&writer.object(), "ReplicasSpread", "True/Spread", "")
+        .wait_condition(&writer.object(), "ReplicasSpread", "True/AsExpected", "")
         .await?;
     trial.finish().await
 }

@@ -1,6 +1,6 @@
-"""The application of the cluster scenario with shards, and its clients of the pusher.
+"""The application of the cluster scenarios with shards, and its clients of the pusher.
 
-Usage: shards.py serve | append COUNT | applied [KEY] | kill-pusher
+Usage: shards.py serve | append COUNT | copy-rows FROM TO | erased | applied [KEY] | kill-pusher
 """
 
 import json
@@ -10,6 +10,7 @@ import sys
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
@@ -59,10 +60,19 @@ def serve():
     Server(("127.0.0.1", 8081), Handler).serve_forever()
 
 
-def api(path, body=None, headers=None):
+def call(path, body=None, headers=None):
     url = f"http://127.0.0.1:7410/v1/streams/orders{path}"
-    with urlopen(Request(url, body, {"Pyramid-Version": "1", **(headers or {})})) as response:
+    return urlopen(Request(url, body, {"Pyramid-Version": "1", **(headers or {})}))
+
+
+def api(*request):
+    with call(*request) as response:
         return json.load(response)
+
+
+def post_records(numbers, headers):
+    lines = (json.dumps({"key": f"customer-{it % KEYS}", "value": str(it)}) for it in numbers)
+    api("/records", "\n".join(lines).encode(), {"Content-Type": "application/vnd.pyramid.records+jsonl", **headers})
 
 
 def append(count):
@@ -70,13 +80,28 @@ def append(count):
     producer = api("/producers/shards", b"")
     for first in range(producer["next_sequence"], int(count), APPEND_RECORDS):
         numbers = range(first, min(first + APPEND_RECORDS, int(count)))
-        lines = (json.dumps({"key": f"customer-{it % KEYS}", "value": str(it)}) for it in numbers)
-        headers = {
-            "Content-Type": "application/vnd.pyramid.records+jsonl",
-            "Pyramid-Producer": producer["producer"],
-            "Pyramid-Sequence": str(first),
-        }
-        api("/records", "\n".join(lines).encode(), headers)
+        post_records(numbers, {"Pyramid-Producer": producer["producer"], "Pyramid-Sequence": str(first)})
+
+
+def copy_rows(first, end):
+    """Appends these records with a cursor, which must be at `first`, or at `end` after a lost response."""
+    headers = {"Pyramid-Cursor": "rows", "Pyramid-Cursor-Base": first if int(first) else "", "Pyramid-Cursor-Next": end}
+    try:
+        post_records(range(int(first), int(end)), headers)
+    except HTTPError as error:
+        problem = json.load(error)
+        assert problem.get("cursor_value") == end, problem
+
+
+def print_erased():
+    """Prints the offsets of the erased records. All others must be unchanged."""
+    with call("/records") as lines:
+        for record in map(json.loads, lines):
+            if record.get("erased"):
+                assert not record.get("key") and not record.get("value"), record
+                print(record["offset"])
+            else:
+                assert record["value"] == str(record["offset"]), record
 
 
 def applied(key=None):
@@ -90,4 +115,12 @@ def kill_pusher():
     os.kill(int(pusher.parent.name), signal.SIGKILL)
 
 
-{"serve": serve, "append": append, "applied": applied, "kill-pusher": kill_pusher}[sys.argv[1]](*sys.argv[2:])
+COMMANDS = {
+    "serve": serve,
+    "append": append,
+    "copy-rows": copy_rows,
+    "erased": print_erased,
+    "applied": applied,
+    "kill-pusher": kill_pusher,
+}
+COMMANDS[sys.argv[1]](*sys.argv[2:])

@@ -17,23 +17,23 @@ const SCRIPT: &str = include_str!("shards.py");
 /// The records per second of one shard, at most.
 const SHARD_RATE: u64 = 50;
 /// The number of keys in the script. Record `n` has the key `customer-{n % KEYS}`.
-const KEYS: u64 = 4096;
+pub(super) const KEYS: u64 = 4096;
 
 /// The time over which a rate is measured, and the time that a new backlog lasts at least.
 const MEASURE_TIME: Duration = Duration::from_secs(15);
 const BACKLOG_SECONDS: u64 = 30;
 
-const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
-const CONSUMER: &str = "deployment/consumer";
+pub(super) const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
+pub(super) const CONSUMER: &str = "deployment/consumer";
 
 /// The table of orders has no unique key, so that a duplicate is stored and found.
 const SCHEMA: &str =
     "CREATE TABLE orders (id bigserial, key text NOT NULL, number bigint NOT NULL)";
 
 /// The consumer, its database and its stream.
-struct ShardedShop<'a> {
-    shop: Shop<'a>,
-    database: Database<'a>,
+pub(super) struct ShardedShop<'a> {
+    pub(super) shop: Shop<'a>,
+    pub(super) database: Database<'a>,
     /// The path of Python with psycopg, both here and in the Pods.
     python: String,
     /// The number of records in the stream.
@@ -75,7 +75,7 @@ pub(crate) async fn slow_consumer_scales_under_a_backlog(cluster: &Cluster) -> a
     // No Pod holds all shards, and the first response must not come before the last record.
     for pod in run.wait_for_pods().await? {
         run.script_until_success(&pod, &["applied"]).await?;
-        run.check_table().await?;
+        run.check_table(run.appended).await?;
         run.script_until_success(&pod, &["applied", "customer-17"])
             .await?;
     }
@@ -96,7 +96,7 @@ pub(crate) async fn slow_consumer_scales_under_a_backlog(cluster: &Cluster) -> a
 
 impl<'a> ShardedShop<'a> {
     /// Starts the database and one Pod of the consumer, without shards.
-    async fn open(cluster: &'a Cluster) -> anyhow::Result<Self> {
+    pub(super) async fn open(cluster: &'a Cluster) -> anyhow::Result<Self> {
         let programs = HostPrograms::find(cluster).await?;
         let shop = Shop::new(cluster, "shards").await?;
         shop.apply_examples(&["stream"]).await?;
@@ -122,7 +122,7 @@ impl<'a> ShardedShop<'a> {
     }
 
     /// Waits until all Pods of the consumer are ready, and returns their names.
-    async fn wait_for_pods(&self) -> anyhow::Result<Vec<String>> {
+    pub(super) async fn wait_for_pods(&self) -> anyhow::Result<Vec<String>> {
         self.shop
             .kubectl(&["rollout", "status", CONSUMER, TIMEOUT_FLAG])
             .await?;
@@ -135,8 +135,8 @@ impl<'a> ShardedShop<'a> {
         Ok(names.split_whitespace().map(str::to_owned).collect())
     }
 
-    /// Runs the script in a Pod of the consumer, again and again if it fails.
-    async fn script_until_success(&self, pod: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    /// Runs the script in a Pod of the consumer, and returns its output.
+    pub(super) async fn script(&self, pod: &str, arguments: &[&str]) -> anyhow::Result<String> {
         let exec = [
             "exec",
             pod,
@@ -146,8 +146,16 @@ impl<'a> ShardedShop<'a> {
             "-c",
             SCRIPT,
         ];
-        let command = [&exec[..], arguments].concat();
-        let has_succeeded = async || self.shop.kubectl(&command).await.map(|_| true);
+        self.shop.kubectl(&[&exec[..], arguments].concat()).await
+    }
+
+    /// Runs the script again and again if it fails.
+    pub(super) async fn script_until_success(
+        &self,
+        pod: &str,
+        arguments: &[&str],
+    ) -> anyhow::Result<()> {
+        let has_succeeded = async || self.script(pod, arguments).await.map(|_| true);
         let what = format!("{arguments:?} succeeds in {pod}");
         self.shop
             .cluster
@@ -258,8 +266,8 @@ impl<'a> ShardedShop<'a> {
             .await
     }
 
-    /// Checks that each key has all of its records, once and in order.
-    async fn check_table(&self) -> anyhow::Result<()> {
+    /// Checks that the table has the first `count` records, once and in order per key.
+    pub(super) async fn check_table(&self, count: u64) -> anyhow::Result<()> {
         let found = self
             .database
             .query(&format!(
@@ -270,7 +278,7 @@ impl<'a> ShardedShop<'a> {
                      AS earlier FROM orders) AS numbered"
             ))
             .await?;
-        let expected = format!("{0}|{0}|0", self.appended);
+        let expected = format!("{count}|{count}|0");
         ensure!(
             found == expected,
             "rows, end and wrong rows are {found} instead of {expected}"

@@ -37,7 +37,8 @@ pub(crate) fn dedicated_writer(name: &str) -> String {
         "apiVersion: pyramid.dev/v1\n\
          kind: Writer\n\
          metadata: {{name: {name}}}\n\
-         spec:\n  allowedStreams: {{from: All}}\n  storage: {{size: 1Gi}}\n  objectStore:\n    \
+         spec:\n  replicas: 1\n  \
+         allowedStreams: {{from: All}}\n  storage: {{size: 1Gi}}\n  objectStore:\n    \
          bucket: {BUCKET}\n    endpoint: {ENDPOINT}\n    prefix: {name}\n    \
          recoveryWindowSeconds: 5\n    \
          credentialsSecretRef: {{name: bucket}}\n"

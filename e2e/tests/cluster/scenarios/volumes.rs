@@ -75,7 +75,7 @@ pub(crate) async fn writer_keeps_running_during_expansion(cluster: &Cluster) -> 
         .wait_condition(
             GROWING_WRITER,
             "Progressing",
-            "True/ExpandingVolumes",
+            "True/Reconfiguring",
             "Expanding the volume",
         )
         .await?;
@@ -368,7 +368,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
     shop.apply_examples(&["consumer", "producer"]).await?;
     shop.wait_orders(20).await?;
     writer
-        .wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"])
+        .wait_condition(&["Ready=True/Ready", "StorageReady=True/AsExpected"])
         .await?;
     ensure!(writer.is_ready().await, "the replica is not ready");
     let known = "jsonpath={.status.clusterID} {.status.members[*]['id','volumeUID']}";
@@ -377,11 +377,14 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
 
     writer.replace_claim().await?;
     let lost = [
-        "Ready=False/VolumeLost",
-        "StorageReady=False/VolumeLost",
-        "Stalled=True/VolumeLost",
+        "Ready=False/VolumeUnusable",
+        "StorageReady=False/VolumeUnusable",
+        "Stalled=True/VolumeUnusable",
     ];
     writer.wait_condition(&lost).await?;
+    let message = "jsonpath={.status.conditions[?(@.type=='Stalled')].message}";
+    let cause = writer.get(message).await?;
+    ensure!(cause.contains("has lost its log"), "{cause}");
     // The producer keeps retrying its appends during this time.
     let orders = shop.orders().await?;
     let appended = shop.next_offset_on(writer.metrics()).await?;
@@ -406,7 +409,7 @@ pub(crate) async fn lost_volume_is_never_reinitialized(cluster: &Cluster) -> any
         "the claim has {bound} and not {restored}"
     );
     writer
-        .wait_condition(&["Ready=True/Ready", "StorageReady=True/VolumesBound"])
+        .wait_condition(&["Ready=True/Ready", "StorageReady=True/AsExpected"])
         .await?;
     writer.delete_second_writer(WRITER_ON_COPY).await?;
     let cluster_id = before.split(' ').next().unwrap_or_default();

@@ -91,7 +91,7 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     shop.wait_condition(
         MISBOUND_STREAM,
         "Accepted",
-        "True/Accepted",
+        "True/AsExpected",
         "by Writer wiring/nobody",
     )
     .await?;
@@ -103,14 +103,14 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     shop.wait_condition(
         TWO_WRITER_SUBSCRIPTION,
         "ResolvedRefs",
-        "False/MultipleWriters",
+        "False/InvalidSpec",
         several,
     )
     .await?;
     shop.wait_condition(
         TWO_WRITER_SUBSCRIPTION,
         "Stalled",
-        "True/MultipleWriters",
+        "True/InvalidSpec",
         several,
     )
     .await?;
@@ -134,7 +134,7 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
 
     // A deleted Stream keeps its records, and a recreated Stream reports that it has adopted them.
     let writer = system.uid(DEFAULT_WRITER).await?;
-    shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/Programmed", "in Writer")
+    shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/AsExpected", "in Writer")
         .await?;
     // A Subscription also leaves the Writer, without this event, once its last Stream is gone. The
     // operator has one watch per kind and may see two deletions in either order, so the second waits.

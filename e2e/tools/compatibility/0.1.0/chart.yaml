@@ -11,6 +11,8 @@ properties:
     type: object
     additionalProperties: false
     properties:
+      pullPolicy:
+        enum: [Always, IfNotPresent, Never]
       registry: {type: string, pattern: '^[A-Za-z0-9.-]+(:[0-9]+)?(/[a-z0-9._-]+)*$'}
   imagePullSecrets:
     type: array
@@ -48,8 +50,6 @@ properties:
         properties:
           tag: {type: string}
           digest: {type: string, pattern: '^(sha256:[0-9a-f]{64})?$'}
-          pullPolicy:
-            enum: [Always, IfNotPresent, Never]
   pusher:
     type: object
     additionalProperties: false
@@ -60,8 +60,6 @@ properties:
         properties:
           tag: {type: string}
           digest: {type: string, pattern: '^(sha256:[0-9a-f]{64})?$'}
-          pullPolicy:
-            enum: [Always, IfNotPresent, Never]
       imagePullSecrets:
         type: array
         items:
@@ -103,8 +101,6 @@ properties:
         properties:
           tag: {type: string}
           digest: {type: string, pattern: '^(sha256:[0-9a-f]{64})?$'}
-          pullPolicy:
-            enum: [Always, IfNotPresent, Never]
       serviceAccount:
         type: object
         additionalProperties: false
@@ -247,7 +243,6 @@ properties:
         type: array
         uniqueItems: true
         items: {type: string, minLength: 1}
-      enforce: {type: boolean}
       caBundle: {type: string, pattern: '^[A-Za-z0-9+/=]*$'}
   pki:
     type: object
@@ -256,7 +251,6 @@ properties:
       trustDomain: {type: string, maxLength: 255, pattern: '^[a-z0-9._-]*$'}
       rootLifetimeSeconds: {type: integer, minimum: 7200, maximum: 4294967295}
       writerLifetimeSeconds: {type: integer, minimum: 360, maximum: 4294967295}
-      operatorLifetimeSeconds: {type: integer, minimum: 360, maximum: 4294967295}
       podLifetimeSeconds: {type: integer, minimum: 360, maximum: 4294967295}
       userLifetimeSeconds: {type: integer, minimum: 360, maximum: 4294967295}
   clusterDomain: {type: string, pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'}
@@ -323,8 +317,6 @@ properties:
         properties:
           tag: {type: string}
           digest: {type: string, pattern: '^(sha256:[0-9a-f]{64})?$'}
-          pullPolicy:
-            enum: [Always, IfNotPresent, Never]
   crds:
     type: object
     additionalProperties: false

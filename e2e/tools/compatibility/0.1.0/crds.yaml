@@ -534,7 +534,7 @@ pyramid.dev/v1 Writer:
                 x-kubernetes-list-type: map
             type: object
           replicas:
-            default: 1
+            default: 3
             format: int32
             type: integer
             x-kubernetes-validations:
@@ -660,12 +660,11 @@ pyramid.dev/v1 Writer:
           streams:
             items:
               properties:
-                firstOffset: {format: int64, type: integer}
                 loss: {type: string}
                 name: {type: string}
                 newestTime: {format: date-time, type: string}
                 nextOffset: {format: int64, type: integer}
-              required: [firstOffset, name, nextOffset]
+              required: [name, nextOffset]
               type: object
             maxItems: 100
             type: array
@@ -770,9 +769,7 @@ pyramid.dev/v1 Stream:
         properties:
           message: {type: string}
           overdue: {type: boolean}
-          pendingRequests: {format: int64, type: integer}
-          unscannedRecords: {format: int64, type: integer}
-        required: [message, overdue, pendingRequests, unscannedRecords]
+        required: [message, overdue]
         type: object
       firstOffset: {format: int64, type: integer}
       nextOffset: {format: int64, type: integer}

@@ -95,7 +95,7 @@ spec:
   containers:
     - name: install-check
       image: {{ include "pyramid.image" (dict "root" . "name" "pyramid" "image" .Values.selfTest.image) | quote }}
-      imagePullPolicy: {{ .Values.selfTest.image.pullPolicy }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
       args:
         - install-check
         - --service-account=pyramid-self-test

@@ -378,7 +378,8 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
         namespace: "pyramid-system",
         cluster_domain: "k8s.test",
     };
-    const OPEN_WRITER_SPEC: &str = "{objectStore: {bucket: abc}, allowedStreams: {from: All}}";
+    const OPEN_WRITER_SPEC: &str =
+        "{replicas: 1, objectStore: {bucket: abc}, allowedStreams: {from: All}}";
 
     fn spec_bound_to(writer: &str) -> String {
         format!("{{writerRef: {{name: {writer}, namespace: pyramid-system}}}}")

@@ -40,8 +40,6 @@ impl From<&pb::StreamInfo> for StreamStats {
 fn erasure_status(progress: &pb::ErasureProgress) -> ErasureStatus {
     let message = truncate(&progress.message, ERASURE_MESSAGE_BYTES_MAX);
     ErasureStatus {
-        pending_requests: progress.pending_count.try_into().unwrap_or(i64::MAX),
-        unscanned_records: progress.unscanned_records.try_into().unwrap_or(i64::MAX),
         message: message.replace(char::is_control, " "),
         overdue: progress.overdue,
     }
@@ -60,8 +58,6 @@ mod tests {
             overdue: true,
         };
         let expected = ErasureStatus {
-            pending_requests: 2,
-            unscanned_records: i64::MAX,
             message: " ".repeat(ERASURE_MESSAGE_BYTES_MAX),
             overdue: true,
         };

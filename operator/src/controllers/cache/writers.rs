@@ -233,7 +233,7 @@ pub(crate) fn approves_namespace(writer: &Writer, namespace_uid: &str) -> bool {
 
 /// Returns the ids of the streams that the Writer's owner has marked for purging.
 pub(crate) fn purged_streams(writer: &Writer) -> BTreeSet<u64> {
-    split_annotation(writer, annotation::PURGE_STREAMS)
+    split_annotation(writer, annotation::ERASE_STREAMS)
         .filter_map(|id| id.parse().ok())
         .collect()
 }
@@ -371,7 +371,7 @@ mod tests {
     fn annotation_lists_split_at_commas_and_spaces() {
         let writer = writer(
             "metadata: {name: w, namespace: a, annotations: {
-  pyramid.dev/approved-namespaces: 'one two,three', pyramid.dev/purge-streams: '7, 8 x 7'}}
+  pyramid.dev/approved-namespaces: 'one two,three', pyramid.dev/erase-streams: '7, 8 x 7'}}
 spec: {objectStore: {bucket: abc}}",
         );
         let approved = ["one", "two", "three", "", "one two", "thre"]
@@ -427,7 +427,7 @@ status:
             outage_reason(&writer_with_ready("False", "Starting", LEADER_YAML)),
             None
         );
-        let mut unbootstrapped = writer_with_ready("False", "Bootstrapping", "");
+        let mut unbootstrapped = writer_with_ready("False", "Starting", "");
         unbootstrapped.status.as_mut().unwrap().members.clear();
         assert_eq!(outage_reason(&unbootstrapped), None);
     }
@@ -437,7 +437,7 @@ status:
         let writer = writer_with_ready("False", "AppendsRefused", LEADER_YAML);
         let availability =
             WriterAvailability::from_status(&writer, "2030-01-01T00:00:30Z".parse().unwrap());
-        let good = DesiredCondition::new(types::ACCEPTED, True, reasons::ACCEPTED, "");
+        let good = DesiredCondition::new(types::ACCEPTED, True, reasons::AS_EXPECTED, "");
         let text = "Writer a/w refuses appends; see its conditions";
         assert_eq!(
             availability.ready_blocker(&good, &good),
@@ -455,7 +455,7 @@ status:
     fn writer_is_down_after_the_grace_period() {
         let at = |time: &str| {
             WriterAvailability::from_status(
-                &writer_with_ready("False", "VolumeLost", ""),
+                &writer_with_ready("False", "VolumeUnusable", ""),
                 time.parse::<Timestamp>().unwrap(),
             )
         };
@@ -467,7 +467,7 @@ status:
             at("2030-01-01T00:00:29.999Z"),
             WriterAvailability::Restarting(Duration::from_millis(1))
         );
-        let text = "Writer a/w is not ready: VolumeLost; see its conditions";
+        let text = "Writer a/w is not ready: VolumeUnusable; see its conditions";
         assert_eq!(
             at("2030-01-01T00:00:30Z"),
             WriterAvailability::Down(text.to_owned())
@@ -498,7 +498,7 @@ status:
             "The operator cannot reach Writer a/w: AdminUnreachable; see its conditions".to_owned();
         let unreachable = at(&writer, "2030-01-01T00:00:30Z");
         assert_eq!(unreachable, WriterAvailability::Unreachable(text.clone()));
-        let good = |r#type| DesiredCondition::new(r#type, True, reasons::ACCEPTED, "");
+        let good = |r#type| DesiredCondition::new(r#type, True, reasons::AS_EXPECTED, "");
         let accepted = good(types::ACCEPTED);
         let programmed = good(types::PROGRAMMED);
         assert_eq!(

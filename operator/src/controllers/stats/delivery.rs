@@ -272,7 +272,7 @@ fn caught_up(stats: &pb::SubscriptionStats) -> Verdict {
     let keeps_up = !stats.paused && stats.lag_ms.is_some_and(|ms| ms <= lag_ms_max);
     if stats.lag_records == Some(0) || keeps_up {
         let text = format!("The application has accepted all records older than {seconds} s");
-        (True, reasons::CAUGHT_UP, text)
+        (True, reasons::AS_EXPECTED, text)
     } else if stats.paused {
         paused()
     } else {
@@ -315,30 +315,33 @@ fn failure(stats: &pb::SubscriptionStats) -> Option<Verdict> {
         let text = "The Writer reports a failing Stream without details";
         return Some((False, reasons::RETRYING, text.to_owned()));
     };
-    let reason = halt_reason(report.state()).unwrap_or(reasons::RETRYING);
     let message = truncate(&report.message, REMOTE_TEXT_BYTES_MAX);
     let cursor = cursor_name(as_name(&report.stream), report.shard);
-    let text = format!("Stream {cursor} in pod {}: {message}", as_name(pod));
-    Some((False, reason, text))
+    let subject = format!("Stream {cursor} in pod {}", as_name(pod));
+    Some(if is_halt(report.state()) {
+        let text = format!("{subject} is {}: {message}", report.state().name());
+        (False, reasons::HALTED, text)
+    } else {
+        (False, reasons::RETRYING, format!("{subject}: {message}"))
+    })
 }
 
-/// Returns the condition reason if `state` is a halt.
-fn halt_reason(state: PushState) -> Option<&'static str> {
+fn is_halt(state: PushState) -> bool {
     match state {
-        PushState::HaltedStreamRecreated => Some(reasons::STREAM_RECREATED),
-        PushState::HaltedEpochChanged => Some(reasons::EPOCH_CHANGED),
-        PushState::HaltedTrimmed => Some(reasons::TRIMMED),
-        PushState::HaltedAheadOfStream => Some(reasons::AHEAD_OF_STREAM),
-        PushState::HaltedRecordsLost => Some(reasons::RECORDS_LOST),
-        PushState::HaltedShardMismatch => Some(reasons::SHARD_MISMATCH),
-        PushState::HaltedRejected => Some(reasons::REJECTED),
+        PushState::HaltedStreamRecreated
+        | PushState::HaltedEpochChanged
+        | PushState::HaltedTrimmed
+        | PushState::HaltedAheadOfStream
+        | PushState::HaltedRecordsLost
+        | PushState::HaltedShardMismatch
+        | PushState::HaltedRejected => true,
         PushState::Unspecified
         | PushState::Asking
         | PushState::Pushing
         | PushState::Waiting
         | PushState::Retrying
         | PushState::Paused
-        | PushState::Standby => None,
+        | PushState::Standby => false,
     }
 }
 
@@ -510,10 +513,10 @@ pub(super) mod tests {
         };
         let failing = "False/Retrying False/Retrying";
         for (stats, expected) in [
-            (idle(), "True/Idle True/CaughtUp"),
+            (idle(), "True/Idle True/AsExpected"),
             (
                 lagging(900, CAUGHT_UP_LAG_MS_MAX),
-                "True/Delivering True/CaughtUp",
+                "True/Delivering True/AsExpected",
             ),
             (
                 lagging(1, CAUGHT_UP_LAG_MS_MAX + 1),
@@ -559,7 +562,7 @@ pub(super) mod tests {
                     paused: true,
                     ..idle()
                 },
-                "False/Paused True/CaughtUp",
+                "False/Paused True/AsExpected",
             ),
             (
                 Stats {
@@ -569,13 +572,13 @@ pub(super) mod tests {
                 "False/Paused False/Paused",
             ),
             (retrying, failing),
-            (halted(), "False/Rejected False/Rejected"),
+            (halted(), "False/Halted False/Halted"),
             (
                 Stats {
                     stale_streams: 1,
                     ..halted()
                 },
-                "False/Rejected False/Rejected",
+                "False/Halted False/Halted",
             ),
             (
                 Stats {
@@ -602,9 +605,32 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn every_halt_names_its_cause_in_the_message() {
+        for (halt, cause) in [
+            (PushState::HaltedStreamRecreated, "STREAM_RECREATED"),
+            (PushState::HaltedEpochChanged, "EPOCH_CHANGED"),
+            (PushState::HaltedTrimmed, "TRIMMED"),
+            (PushState::HaltedAheadOfStream, "AHEAD_OF_STREAM"),
+            (PushState::HaltedRecordsLost, "RECORDS_LOST"),
+            (PushState::HaltedShardMismatch, "SHARD_MISMATCH"),
+            (PushState::HaltedRejected, "REJECTED"),
+        ] {
+            let stats = Stats {
+                halted_streams: 1,
+                ..reported(halt, 1, 1)
+            };
+            let text = format!("Stream shop/orders in pod p is HALTED_{cause}: m");
+            assert_eq!(delivering(&stats), (False, "Halted", text));
+        }
+    }
+
+    #[test]
     fn halt_stays_visible_while_the_spec_changes() {
         let summary = DeliverySummary::new(&halted());
-        assert_eq!(summary.delivering.2, "Stream shop/orders in pod p: m");
+        assert_eq!(
+            summary.delivering.2,
+            "Stream shop/orders in pod p is HALTED_REJECTED: m"
+        );
         let expected = DeliverySummary {
             lag_records: None,
             lag_seconds: None,
@@ -662,8 +688,8 @@ pub(super) mod tests {
             .map(|it| it.shard.as_deref())
             .collect();
         assert_eq!(shards, [Some("5/32"), Some("0/32")]);
-        let text = "Stream shop/orders#5/32 in pod p: m".to_owned();
-        assert_eq!(summary.delivering, (False, "ShardMismatch", text));
+        let text = "Stream shop/orders#5/32 in pod p is HALTED_SHARD_MISMATCH: m".to_owned();
+        assert_eq!(summary.delivering, (False, "Halted", text));
     }
 
     #[test]

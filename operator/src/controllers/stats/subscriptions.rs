@@ -373,7 +373,7 @@ mod tests {
             assert_eq!(is_lag_known, reasons != ["Pending"; 2]);
             reasons
         };
-        assert_eq!(reasons(json!({}), 1), ["Idle", "CaughtUp"]);
+        assert_eq!(reasons(json!({}), 1), ["Idle", "AsExpected"]);
         assert_eq!(reasons(json!({}), 2), ["Pending"; 2]);
         assert_eq!(
             reasons(json!({"metadata": {"generation": 2}}), 1),

@@ -119,15 +119,12 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
     };
     // Add the finalizer before declaring the stream, or a deletion in between would skip the purge.
     if requires_purge(stream) && !has_finalizer(stream) {
-        return decision(
-            StreamAction::AddFinalizer,
-            pending("Adding the purge finalizer"),
-        );
+        return decision(StreamAction::AddFinalizer, pending("Adding the finalizer"));
     }
     if !requires_purge(stream) && has_finalizer(stream) {
         return decision(
             StreamAction::RemoveFinalizer,
-            pending("Removing the purge finalizer"),
+            pending("Removing the finalizer"),
         );
     }
     let own = stream.metadata.namespace.as_deref().unwrap_or_default();
@@ -163,7 +160,7 @@ pub(super) fn decide(state: &StreamObservation<'_>) -> StreamDecision {
         }
     };
     let text = format!("Accepted by Writer {name}");
-    let accepted = DesiredCondition::new(types::ACCEPTED, True, reasons::ACCEPTED, text);
+    let accepted = DesiredCondition::new(types::ACCEPTED, True, reasons::AS_EXPECTED, text);
     decide_accepted(state, writer, put, &accepted)
 }
 
@@ -393,7 +390,7 @@ fn decide_accepted(
         )
     } else {
         (
-            reasons::PROGRAMMED,
+            reasons::AS_EXPECTED,
             format!("Stored as stream {stream_id} in Writer {name}"),
         )
     };
@@ -443,21 +440,20 @@ fn decide_unapproved(
         "the Writer's owner can approve adopting the records: {annotate} {}={namespace_uid}",
         annotation::APPROVED_NAMESPACES
     );
-    let desired = if left.object.uid == UNKNOWN_UID {
+    let text = if left.object.uid == UNKNOWN_UID {
         // These records have just been rescued, and may be the only copy.
-        let text = format!(
+        format!(
             "Writer {namespace}/{name} has recovered records with this name from their chunks, \
              which do not show their owner; {approve}"
-        );
-        rejected_conditions(state, reasons::OWNER_UNKNOWN, text)
+        )
     } else {
-        let text = format!(
+        format!(
             "Writer {namespace}/{name} holds records from a deleted namespace with the same name; \
-             {approve}, or purge them: {annotate} {}={stream_id}",
-            annotation::PURGE_STREAMS
-        );
-        rejected_conditions(state, reasons::NAMESPACE_RECREATED, text)
+             {approve}, or erase them: {annotate} {}={stream_id}",
+            annotation::ERASE_STREAMS
+        )
     };
+    let desired = rejected_conditions(state, reasons::NAMESPACE_NOT_APPROVED, text);
     let step = match left.is_closed() {
         true => StreamAction::Idle,
         false => StreamAction::Close {
@@ -491,7 +487,7 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
     };
     let known_id = known_stream_id(stream);
     let purging = |step, stream_id, text: String| outcome(step, stream_id, reasons::DELETING, text);
-    let unreachable = |step, text| outcome(step, known_id, reasons::WRITER_UNREACHABLE, text);
+    let unreachable = |step, text| outcome(step, known_id, reasons::ADMIN_UNREACHABLE, text);
     let release = |text: &str| purging(StreamAction::RemoveFinalizer, known_id, text.to_owned());
     if !has_finalizer(stream) {
         return purging(
@@ -502,7 +498,7 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
     }
     let forced = stream.annotations().get(annotation::FORCE_DELETE);
     if forced.is_some_and(|value| value == annotation::TRUE) || !requires_purge(stream) {
-        return release("Deleting the Stream without purging its records");
+        return release("Deleting the Stream without erasing its records");
     }
     if state.is_purged {
         // The deletion is in the Writer's log, so the Writer finishes it without the Stream.
@@ -517,7 +513,7 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
     };
     let Some(bootstrapped) = WriterTarget::from_writer(writer) else {
         if known_id.is_none() {
-            return release("The Stream has no records to purge");
+            return release("The Stream has no records to erase");
         }
         let text = format!("Writer {name} is not ready yet");
         return unreachable(StreamAction::Requeue, text);
@@ -543,7 +539,7 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
         None => known_id,
     };
     let Some(stream_id) = stream_id else {
-        return release("The Stream has no records to purge");
+        return release("The Stream has no records to erase");
     };
     let step = StreamAction::Purge {
         writer: bootstrapped,
@@ -552,7 +548,7 @@ fn decide_deletion(state: &StreamObservation<'_>) -> StreamDecision {
     purging(
         step,
         Some(stream_id),
-        format!("Writer {name} is purging the records"),
+        format!("Writer {name} is erasing the records"),
     )
 }
 

@@ -171,7 +171,7 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
         );
     }
     let text = format!("Configured in Writer {name}");
-    outcome(SubscriptionAction::Idle, True, reasons::PROGRAMMED, text)
+    outcome(SubscriptionAction::Idle, True, reasons::AS_EXPECTED, text)
 }
 
 /// Builds the request that declares the subscription with the Streams that are already bound.
@@ -302,7 +302,7 @@ fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> D
             "The Streams are bound to multiple Writers ({}); create one Subscription per Writer",
             writers.collect::<Vec<_>>().join(", ")
         );
-        no(reasons::MULTIPLE_WRITERS, text)
+        no(reasons::INVALID_SPEC, text)
     } else if !resolution.missing.is_empty() {
         no(
             reasons::STREAM_NOT_FOUND,
@@ -315,7 +315,7 @@ fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> D
         )
     } else {
         let text = format!("Resolved {count} Streams");
-        DesiredCondition::new(types::RESOLVED_REFS, True, reasons::RESOLVED_REFS, text)
+        DesiredCondition::new(types::RESOLVED_REFS, True, reasons::AS_EXPECTED, text)
     }
 }
 
@@ -342,14 +342,12 @@ fn conditions(
 /// ready, because deployment tools wait for it before they start the application.
 fn halted_condition(subscription: &Subscription) -> Option<DesiredCondition> {
     let conditions = &subscription.status.as_ref()?.conditions;
-    let delivering = find(conditions, types::DELIVERING)?;
-    let reason = reasons::HALTS
-        .into_iter()
-        .find(|reason| *reason == delivering.reason)?;
+    let delivering =
+        find(conditions, types::DELIVERING).filter(|it| it.reason == reasons::HALTED)?;
     Some(DesiredCondition::new(
         types::READY,
         False,
-        reason,
+        reasons::HALTED,
         delivering.message.clone(),
     ))
 }
@@ -367,7 +365,7 @@ mod tests {
 
     const BOUND_SPEC: &str = "{writerRef: {name: w, namespace: a}}";
     const PROGRAMMED_STATUS: &str =
-        "conditions: [{type: Programmed, status: 'True', reason: Programmed,
+        "conditions: [{type: Programmed, status: 'True', reason: AsExpected,
     message: '', lastTransitionTime: '2030-01-01T00:00:00Z'}]";
 
     fn writer_target(name: &str) -> WriterTarget {
@@ -494,7 +492,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
 
     #[test]
     fn new_subscription_is_declared_and_ready() {
-        let resolved = ("ResolvedRefs", "True", "ResolvedRefs");
+        let resolved = ("ResolvedRefs", "True", "AsExpected");
         let looking_up =
             Fixture::new(two_streams(), DeclarationLookup::Pending).decide(&full_subscription());
         assert_eq!(
@@ -529,8 +527,8 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             done.desired,
             [
                 DesiredCondition::new("Ready", True, "Ready", "Pushers can attach"),
-                DesiredCondition::new("ResolvedRefs", True, "ResolvedRefs", "Resolved 2 Streams"),
-                DesiredCondition::new("Programmed", True, "Programmed", "Configured in Writer a/w"),
+                DesiredCondition::new("ResolvedRefs", True, "AsExpected", "Resolved 2 Streams"),
+                DesiredCondition::new("Programmed", True, "AsExpected", "Configured in Writer a/w"),
             ]
         );
         fixture.is_in_bootstrap = false;
@@ -588,20 +586,10 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 .desired
                 .swap_remove(0)
         };
-        for halt in [
-            "StreamRecreated",
-            "EpochChanged",
-            "Trimmed",
-            "AheadOfStream",
-            "RecordsLost",
-            "Rejected",
-            "ShardMismatch",
-        ] {
-            assert_eq!(
-                ready_with(halt),
-                DesiredCondition::new("Ready", False, halt, "halted")
-            );
-        }
+        assert_eq!(
+            ready_with("Halted"),
+            DesiredCondition::new("Ready", False, "Halted", "halted")
+        );
         for other in ["NoPushers", "Retrying", "Paused", "Pending"] {
             let ready = DesiredCondition::new("Ready", True, "Ready", "Pushers can attach");
             assert_eq!(ready_with(other), ready, "{other}");
@@ -652,7 +640,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let streams = vec![programmed_stream("orders", BOUND_SPEC), other];
         let several = Fixture::new(streams, empty_lookup()).decide(&full_subscription());
         assert_eq!(several.step, SubscriptionAction::Idle);
-        assert!(summary(&several).contains(&("Stalled", "True", "MultipleWriters")));
+        assert!(summary(&several).contains(&("Stalled", "True", "InvalidSpec")));
+        let text = &several.desired[0].message;
+        assert!(text.contains("bound to multiple Writers"), "{text}");
     }
 
     #[test]
@@ -686,9 +676,9 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let fixture = Fixture::new(two_streams(), DeclarationLookup::Done(known));
         let expected = [
             ("Ready", "True", "Ready"),
-            ("ResolvedRefs", "True", "ResolvedRefs"),
-            ("Programmed", "True", "Programmed"),
-            ("ParkingReady", "False", "ParkingTargetNotFound"),
+            ("ResolvedRefs", "True", "AsExpected"),
+            ("Programmed", "True", "AsExpected"),
+            ("ParkingReady", "False", "ParkingTargetInvalid"),
         ];
         assert_eq!(summary(&fixture.decide(&subscription)), expected);
 
@@ -806,7 +796,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 summary(&decision)[1].2,
             )
         };
-        assert_eq!(count(1_024), (true, "ResolvedRefs"));
+        assert_eq!(count(1_024), (true, "AsExpected"));
         assert_eq!(count(1_025), (false, "InvalidSpec"));
     }
 
@@ -836,7 +826,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let expected = [
             ("Ready", "False", "RefNotPermitted"),
             ("ResolvedRefs", "False", "RefNotPermitted"),
-            ("Programmed", "True", "Programmed"),
+            ("Programmed", "True", "AsExpected"),
             ("Stalled", "True", "RefNotPermitted"),
         ];
         assert_eq!(summary(&decision), expected);

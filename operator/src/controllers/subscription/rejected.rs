@@ -115,7 +115,7 @@ pub(super) fn parking_condition(
         } else {
             "does not exist, or does not let this namespace append; check its spec.appenders"
         };
-        return no(reasons::PARKING_TARGET_NOT_FOUND, problem.to_owned());
+        return no(reasons::PARKING_TARGET_INVALID, problem.to_owned());
     };
     match (found.writer.as_ref(), resolution.writer()) {
         (Some(other), Some(writer)) if other != writer => {
@@ -128,7 +128,7 @@ pub(super) fn parking_condition(
             Some(DesiredCondition::new(
                 types::PARKING_READY,
                 True,
-                reasons::RESOLVED_REFS,
+                reasons::AS_EXPECTED,
                 text,
             ))
         }
@@ -236,7 +236,7 @@ mod tests {
         let bound = |namespace, name, writer: &str| {
             let spec = format!("{{writerRef: {{name: {writer}, namespace: a}}}}");
             let mut stream = stream(namespace, name, &spec);
-            let status = "conditions: [{type: Programmed, status: 'True', reason: Programmed,
+            let status = "conditions: [{type: Programmed, status: 'True', reason: AsExpected,
                 message: '', lastTransitionTime: '2030-01-01T00:00:00Z'}]";
             stream.status = Some(serde_saphyr::from_str(status).unwrap());
             stream
@@ -250,18 +250,8 @@ mod tests {
         ]);
         let invalid = "ParkingTargetInvalid";
         for (target, status, reason, words) in [
-            (
-                "name: parked",
-                True,
-                "ResolvedRefs",
-                "parked in shop/parked",
-            ),
-            (
-                "name: none",
-                False,
-                "ParkingTargetNotFound",
-                "shop/none does not exist",
-            ),
+            ("name: parked", True, "AsExpected", "parked in shop/parked"),
+            ("name: none", False, invalid, "shop/none does not exist"),
             ("name: new", False, "StreamNotReady", "not ready"),
             ("name: remote", False, invalid, "park in a Stream of a/w"),
             (

@@ -370,6 +370,9 @@ const STORE_CA_PATH: &str = "/etc/pyramid/store-ca";
 /// The name of the claim template, which is also the prefix of the claim's name.
 pub(crate) const DATA_CLAIM: &str = "data";
 
+/// Keeps a claim out of Velero's backups. A restored replica forgets what it has acknowledged.
+const NO_BACKUP_LABEL: &str = "velero.io/exclude-from-backup";
+
 const KEK_VOLUME: &str = "kek";
 
 pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
@@ -453,6 +456,7 @@ fn claim(volume: VolumeSize<'_>) -> PersistentVolumeClaim {
     PersistentVolumeClaim {
         metadata: ObjectMeta {
             name: Some(DATA_CLAIM.to_owned()),
+            labels: Some([(NO_BACKUP_LABEL.to_owned(), "true".to_owned())].into()),
             ..ObjectMeta::default()
         },
         spec: Some(PersistentVolumeClaimSpec {

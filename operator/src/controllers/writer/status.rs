@@ -218,7 +218,6 @@ impl StatusInputs<'_> {
         let offset = |offset: u64| i64::try_from(offset).unwrap_or(i64::MAX);
         let streams = recovery.streams.iter().map(|stream| RecoveredStream {
             name: stream.name.clone(),
-            first_offset: offset(stream.first_offset),
             next_offset: offset(stream.next_offset),
             newest_time: log_time(stream.newest_ms),
             loss: Some(stream.loss.clone()).filter(|loss| !loss.is_empty()),
@@ -267,13 +266,7 @@ impl StatusInputs<'_> {
             None
         };
         let stall = stall.map(|stall| self.describe_stall(stall, token));
-        let paused = || {
-            (
-                True,
-                reasons::RECONCILIATION_PAUSED,
-                pause::MESSAGE.to_owned(),
-            )
-        };
+        let paused = || (True, reasons::PAUSED, pause::MESSAGE.to_owned());
         let summary = [
             (
                 types::READY,
@@ -366,13 +359,13 @@ impl StatusInputs<'_> {
         if members.is_empty() {
             if let WriterAction::Wait(WaitReason::Retry(refusal)) = self.step {
                 let message = format!("Cannot found the Writer: {}", truncate_detail(refusal));
-                return (False, reasons::BOOTSTRAPPING, message);
+                return (False, reasons::STARTING, message);
             }
-            return no(reasons::BOOTSTRAPPING, "Waiting for the replicas");
+            return no(reasons::STARTING, "Waiting for the replicas");
         }
         if is_adopting(members) {
             return no(
-                reasons::ADOPTING_VOLUMES,
+                reasons::STARTING,
                 "Adopted the volumes of a previous Writer",
             );
         }
@@ -421,7 +414,7 @@ impl StatusInputs<'_> {
         let all = in_secret(self.live.kek.as_ref());
         let confirmed = &self.observed.backed_up_keys;
         let Some(key) = all.iter().find(|key| !confirmed.contains(&key.fingerprint)) else {
-            return (!all.is_empty()).then(|| (True, reasons::BACKUP_CONFIRMED, String::new()));
+            return (!all.is_empty()).then(|| (True, reasons::AS_EXPECTED, String::new()));
         };
         if self.step == &WriterAction::Stall(StallReason::PrefixInUse) {
             // The key may have just been generated, under the name and number of the lost one.
@@ -447,7 +440,7 @@ impl StatusInputs<'_> {
         match info.map(pb::GetInfoResponse::drain_state) {
             Some(pb::DrainState::Drained) => {
                 let message = "Appends are refused, and all acknowledged ones are archived";
-                Some((True, reasons::ARCHIVED, message.to_owned()))
+                Some((True, reasons::AS_EXPECTED, message.to_owned()))
             }
             Some(pb::DrainState::RecordsLost) => {
                 let error = info.map_or("", |info| &info.drain_error);
@@ -488,13 +481,9 @@ impl StatusInputs<'_> {
             _ if self.observed.deletion.is_some() => {
                 yes(reasons::DELETING, "The Writer is being deleted")
             }
-            (_, Some(WaitReason::Resume)) => (
-                Unknown,
-                reasons::RECONCILIATION_PAUSED,
-                pause::MESSAGE.to_owned(),
-            ),
+            (_, Some(WaitReason::Resume)) => (Unknown, reasons::PAUSED, pause::MESSAGE.to_owned()),
             (_, Some(WaitReason::Expansion)) => {
-                yes(reasons::EXPANDING_VOLUMES, "Expanding the volumes")
+                yes(reasons::RECONFIGURING, "Expanding the volumes")
             }
             (_, Some(WaitReason::Recovery)) if self.observed.recovering_slot().is_none() => yes(
                 reasons::RECOVERING,
@@ -512,20 +501,18 @@ impl StatusInputs<'_> {
             }
             _ => {
                 let (reason, summary) = match wait {
-                    _ if members.is_empty() => (reasons::BOOTSTRAPPING, "Founding the Writer"),
+                    _ if members.is_empty() => (reasons::STARTING, "Founding the Writer"),
                     _ if is_adopting(members) => {
-                        (reasons::ADOPTING_VOLUMES, "Starting on retained volumes")
+                        (reasons::STARTING, "Starting on retained volumes")
                     }
                     Some(WaitReason::Members(_)) => {
-                        (reasons::CHANGING_MEMBERS, "Changing the members")
+                        (reasons::RECONFIGURING, "Changing the members")
                     }
                     _ if self.is_rolling() => (
                         reasons::ROLLING_UPDATE,
                         "Replacing one Pod at a time, while all others are healthy",
                     ),
-                    Some(WaitReason::Retry(_)) => {
-                        (reasons::CHANGING_MEMBERS, "Changing the members")
-                    }
+                    Some(WaitReason::Retry(_)) => (reasons::RECONFIGURING, "Changing the members"),
                     _ => (reasons::STARTING, "Waiting for replicas to become healthy"),
                 };
                 match wait {
@@ -541,11 +528,7 @@ impl StatusInputs<'_> {
     }
 
     fn storage_condition(&self, stall: Option<(&'static str, String)>) -> ConditionValue {
-        let of_volumes = [
-            reasons::VOLUME_LOST,
-            reasons::VOLUME_DAMAGED,
-            reasons::FOREIGN_VOLUME,
-        ];
+        let of_volumes = [reasons::VOLUME_UNUSABLE, reasons::FOREIGN_VOLUME];
         if let Some((reason, message)) = stall.filter(|(reason, _)| of_volumes.contains(reason)) {
             return (False, reason, message);
         }
@@ -562,7 +545,7 @@ impl StatusInputs<'_> {
         match problems.min_by_key(|(reason, _)| last.iter().position(|it| it == reason)) {
             Some((reason, message)) => (False, reason, message),
             None if self.observed.slots.is_empty() => (Unknown, reasons::PENDING, String::new()),
-            None => (True, reasons::VOLUMES_BOUND, String::new()),
+            None => (True, reasons::AS_EXPECTED, String::new()),
         }
     }
 
@@ -594,7 +577,7 @@ impl StatusInputs<'_> {
             return describe(reasons::VOLUMES_PENDING, &format!("is not bound{problem}"));
         };
         match slot.failure() {
-            Some(PodFailure::Damaged) => describe(reasons::VOLUME_DAMAGED, "is damaged"),
+            Some(PodFailure::Damaged) => describe(reasons::VOLUME_UNUSABLE, "is damaged"),
             Some(PodFailure::Stranded) => describe(
                 reasons::VOLUME_STRANDED,
                 "is on a node that is unavailable; see the Degraded condition",
@@ -655,7 +638,7 @@ impl StatusInputs<'_> {
                 reasons::PENDING,
                 "No replica is the leader".to_owned(),
             ),
-            Some("") => (True, reasons::UPLOADING, String::new()),
+            Some("") => (True, reasons::AS_EXPECTED, String::new()),
             Some(error) => {
                 let error = truncate_detail(error);
                 let message = format!("Uploads are failing and will be retried: {error}");
@@ -815,7 +798,7 @@ fn spread_condition(members: &[Member], zones: &Zones) -> Option<ConditionValue>
                 count_on(node),
                 nodes.len()
             );
-            (False, reasons::SHARED_NODE, message)
+            (False, reasons::MAJORITY_COLOCATED, message)
         }
         None if nodes.contains(&None) => (
             Unknown,
@@ -834,9 +817,9 @@ fn spread_condition(members: &[Member], zones: &Zones) -> Option<ConditionValue>
                      another zone has room, delete the PersistentVolumeClaim of one of them to move it",
                     nodes.len()
                 );
-                (False, reasons::SHARED_ZONE, message)
+                (False, reasons::MAJORITY_COLOCATED, message)
             }
-            None => (True, reasons::SPREAD, String::new()),
+            None => (True, reasons::AS_EXPECTED, String::new()),
         },
     })
 }

@@ -33,7 +33,7 @@ impl Installation {
         self.create_namespace("tenant").await;
         let text = "1234,".repeat(ANNOTATION_BYTES / 5);
         for number in 0..WRITERS {
-            let annotations = json!({"note": text, "pyramid.dev/purge-streams": text});
+            let annotations = json!({"note": text, "pyramid.dev/erase-streams": text});
             let writer = json!({
                 "metadata": {"name": format!("large-{number}"), "annotations": annotations},
                 "spec": {"objectStore": {"bucket": "events"}},

@@ -82,6 +82,19 @@ fn text(error: &Error) -> String {
 }
 
 #[tokio::test]
+async fn expiring_object_is_stored_and_reported() {
+    let rule = r#"expiry-date="Sun, 23 Dec 2035 00:00:00 GMT", rule-id="old""#;
+    for (header, expected) in [("NotImplemented", false), (rule, true)] {
+        let (store, _server, _keys) =
+            store(move |_| put_ok_reply().with_header("x-amz-expiration", header)).await;
+        let body = Bytes::from_static(b"the body");
+        store.put(&key("a"), body, Condition::None).await.unwrap();
+        let has_logged = store.has_logged_expiration.load(Ordering::Relaxed);
+        assert_eq!(has_logged, expected, "{header}");
+    }
+}
+
+#[tokio::test]
 async fn put_sends_condition_and_signed_checksum() {
     let (store, server, _keys) = store(|_| put_ok_reply()).await;
     let version = Version::new(ETAG);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use pyramid_protocol::limits::TEMPORARY_PRODUCER_PREFIX;
 use pyramid_protocol::pb::v1::read_response::Item;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, Reason};
@@ -11,7 +12,7 @@ use pyramid_runtime::Threads;
 use pyramid_storage::chunk::StartPosition;
 use pyramid_storage::{ChunkReader, Fetcher, MemoryStore};
 
-use super::expected::{Cursor, Expected, Stream};
+use super::expected::{Cursor, Erasure, Expected, Stream};
 use crate::harness::{Writer, read};
 use crate::read::expect_refusal;
 
@@ -28,9 +29,14 @@ pub(super) async fn assert_continues(
         for producer in expected.streams[&name].producers.clone().into_keys() {
             expected.produce(writer, &name, &producer).await;
         }
-        for producer in &expected.streams[&name].removed_producers {
+        for producer in expected.streams[&name].removed_producers.clone() {
+            // A temporary producer leaves no tombstone, so its name starts again.
+            if producer.starts_with(TEMPORARY_PRODUCER_PREFIX) {
+                expected.produce(writer, &name, &producer).await;
+                continue;
+            }
             let refusal = writer
-                .init_producer(&name, producer, None)
+                .init_producer(&name, &producer, None)
                 .await
                 .unwrap_err();
             assert_eq!(refusal.reason(), Reason::UnknownProducer, "{name}");
@@ -61,6 +67,7 @@ pub(super) async fn assert_serves(
     assert_eq!(names, Vec::from_iter(expected.streams.keys().cloned()));
     for (name, stream) in &expected.streams {
         assert_stream(name, stream, writer).await;
+        assert_erasures(name, stream, writer).await;
         assert_records(name, stream, writer, store).await;
     }
     assert_subscriptions(expected, writer).await;
@@ -146,6 +153,24 @@ async fn assert_stream(name: &str, stream: &Stream, writer: &mut Writer) {
         .safe_offset
         .map_or(Detail::NextOffset(stream.next_offset), Detail::SafeOffset);
     assert_eq!(expect_refusal(&items).detail, Some(detail), "{name}");
+}
+
+async fn assert_erasures(name: &str, stream: &Stream, writer: &mut Writer) {
+    let request = pb::ListErasuresRequest {
+        stream: name.to_owned(),
+        after_id: 0,
+    };
+    let response = writer.calls.list_erasures(request).await.unwrap();
+    let receipts = response.into_inner().erasures;
+    let found = receipts.iter().map(|it| Erasure {
+        id: it.id,
+        next_offset: it.end.unwrap().offset,
+        reason: it.reason.clone(),
+    });
+    assert_eq!(found.collect::<Vec<_>>(), stream.erasures, "{name}");
+    for receipt in &receipts[..stream.completed_erasures] {
+        assert!(receipt.completed_time_ms.is_some(), "{name}: {receipt:?}");
+    }
 }
 
 async fn assert_subscriptions(expected: &Expected, writer: &mut Writer) {

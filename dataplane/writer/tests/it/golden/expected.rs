@@ -47,8 +47,19 @@ pub(super) struct Stream {
     pub(super) producers: BTreeMap<String, Producer>,
     pub(super) removed_producers: Vec<String>,
     pub(super) cursors: BTreeMap<String, Cursor>,
+    pub(super) erasures: Vec<Erasure>,
+    /// The number of erasures that were complete. The others may complete at any time.
+    pub(super) completed_erasures: usize,
     /// The records that are neither trimmed nor lost.
     pub(super) records: Vec<Record>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Erasure {
+    pub(super) id: u64,
+    pub(super) next_offset: u64,
+    pub(super) reason: String,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -90,6 +101,7 @@ pub(super) struct Subscription {
     pub(super) paused: bool,
     pub(super) exclusive: bool,
     pub(super) at_least_once: bool,
+    pub(super) archived_only: bool,
     pub(super) push_timeout_ms: u32,
     pub(super) service_accounts: Vec<String>,
     pub(super) skips: Vec<Skip>,
@@ -249,6 +261,7 @@ impl Subscription {
             }),
             shards: self.shards,
             at_least_once: self.at_least_once,
+            archived_only: self.archived_only,
             ..Default::default()
         }
     }

@@ -1,10 +1,12 @@
-//! Runs three small Writers on simulated machines, and saves what they have stored.
+//! Runs five small Writers on simulated machines, and saves what they have stored.
 //!
 //! | Writer | History |
 //! | --- | --- |
 //! | `single` | one replica with everything that needs no second epoch; it is killed at the end |
 //! | `recovered` | a recovery from the bucket, and an accepted loss; it is stopped at the end |
 //! | `replicated` | three replicas, a survivor and two new members; their power is cut at the end |
+//! | `rebuilt` | a recovery from chunks alone, and a repaired chunk; it is stopped at the end |
+//! | `forked` | one replica that continues after a copy of its volume has run; it is stopped at the end |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use pyramid_storage::{MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::config::Config;
 use pyramid_writer::log::data_dir::DataDir;
 use pyramid_writer::member::{Member, MemberPhase};
+use pyramid_writer::recover::Options;
 use pyramid_writer::replica::wal_config;
 use pyramid_writer::task::Task::{
     self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper, StoreMonitor,
@@ -36,7 +39,9 @@ use super::files::{self, FENCED, GoldenWriter, PRUNED, REPLICAS, set_keys};
 use super::record::request;
 use crate::harness::{BINARY_SEGMENT_FLAGS, CLUSTER, Writer, subscription, wait_until};
 use crate::machine::Machine;
-use crate::recover::{TAKE_OVER, archived, open, replacement_machine, snapshot};
+use crate::ops::wait_for_metric;
+use crate::recover::refused::continue_from;
+use crate::recover::{FROM_CHUNKS, TAKE_OVER, archived, open, replacement_machine, snapshot};
 use crate::replicas::{ALL_REPLICAS, Cluster};
 use crate::store::names;
 
@@ -70,6 +75,8 @@ fn write_golden_data() {
         spawn("single", single),
         spawn("recovered", recovered),
         spawn("replicated", replicated),
+        spawn("rebuilt", rebuilt),
+        spawn("forked", forked),
     ];
     let results = threads.map(|(name, thread)| (name, thread.join()));
     let writers = results.map(|(name, result)| {
@@ -206,6 +213,7 @@ async fn single() -> GoldenWriter {
     ))
     .await;
     Box::pin(clean_up(&member, &machine.store)).await;
+    Box::pin(start_erasure(&mut expected, &mut writer, &member)).await;
     drop((member, phases));
     writer.stop().await;
 
@@ -267,6 +275,12 @@ async fn append_in_every_way(expected: &mut Expected, writer: &mut Writer) {
         expected.produce(writer, "orders", producer).await;
     }
     expected.remove_producer(writer, "orders", "removed").await;
+    for producer in ["pyramid.temporary/kept", "pyramid.temporary/removed"] {
+        expected.produce(writer, "orders", producer).await;
+    }
+    expected
+        .remove_producer(writer, "orders", "pyramid.temporary/removed")
+        .await;
     expected
         .move_cursors(writer, "orders", &[("relay", "1")], 1)
         .await;
@@ -329,6 +343,7 @@ async fn subscribe(expected: &mut Expected, writer: &mut Writer, member: &Member
         streams: vec!["missing".into(), "orders".into()],
         starts_at_latest: true,
         paused: true,
+        archived_only: true,
         exclusive: true,
         ..Subscription::default()
     };
@@ -449,7 +464,28 @@ async fn erase_records(expected: &mut Expected, writer: &mut Writer, member: &Me
         !stream(state, "erased").is_erasing()
     })
     .await;
+    expected.stream("erased").completed_erasures = 1;
     expected.ship(writer, "erased", 1).await;
+}
+
+/// Leaves a pass that has rewritten its chunk and waits for the recovery window. No later run of the
+/// Writer has a compactor to complete it.
+async fn start_erasure(expected: &mut Expected, writer: &mut Writer, member: &Member) {
+    // The chunks are never merged, so that the last one hides nothing and has a location.
+    expected
+        .declare(writer, "erasing", |it| it.chunk_bytes = 1)
+        .await;
+    expected.append(writer, "erasing", 6).await;
+    expected.seal(writer, "erasing").await;
+    expected.erase(writer, "erasing", "customer-0", 1).await;
+    wait_for_state(member, "the scan", |state| {
+        let erasures = stream(state, "erasing").erasures.as_ref().unwrap();
+        erasures
+            .pass
+            .as_ref()
+            .is_some_and(|pass| pass.scanned_index.is_some())
+    })
+    .await;
 }
 
 /// Leaves a merged chunk, and two pages. The first is partly trimmed, and the second has chunks of
@@ -514,7 +550,8 @@ async fn clean_up(member: &Member, store: &MemoryStore) {
     .await;
 }
 
-/// Leaves a checkpoint with unshipped records, garbage and a deleted stream that still has objects.
+/// Leaves a checkpoint with unshipped records, garbage, a deleted stream that still has objects, and
+/// an erasure that waits for the next pass.
 async fn stop_with_unfinished_work(expected: &mut Expected, machine: &mut Machine) {
     machine.tasks = &[Archiver, Shipper, Checkpointer];
     let mut writer = machine.start_with(quiet_config(machine), |_| {}).await;
@@ -523,6 +560,12 @@ async fn stop_with_unfinished_work(expected: &mut Expected, machine: &mut Machin
         .await;
     expected.ship(&mut writer, "expired", 1).await;
     expected.trim(&mut writer, "expired", 2).await;
+    expected
+        .erase(&mut writer, "erasing", "customer-2", 3)
+        .await;
+    expected.ship(&mut writer, "erasing", 1).await;
+    let progress = writer.info("erasing").await.erasure.unwrap();
+    assert_eq!(progress.pending_count, 2);
     expected.append(&mut writer, "orders", 2).await;
     expected.append_compressed(&mut writer, "orders").await;
     sleep(IDLE_BEFORE_STOP).await;
@@ -582,14 +625,8 @@ async fn recovered() -> GoldenWriter {
     writer.stop().await;
 
     let mut machine = replacement_machine(&lost);
-    let recovery = open(&machine, Arc::clone(&machine.store) as _, TAKE_OVER)
-        .await
-        .unwrap();
-    let wal = wal_config(&quiet_config(&machine), &machine.disk);
-    let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
-    let report = Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
-    drop(directory);
-    let mut expected = expected.after_recovery(report.epoch);
+    let epoch = Box::pin(recover(&machine, TAKE_OVER)).await;
+    let mut expected = expected.after_recovery(epoch);
     machine.tasks = &[Archiver, Shipper, Cleaner, Checkpointer];
     let mut config = quiet_config(&machine);
     config.chunks.chunk_age = SHORT_CHUNK_AGE;
@@ -606,6 +643,26 @@ async fn recovered() -> GoldenWriter {
     ))
     .await;
     expected.produce(&mut writer, "ledger", "bank").await;
+    Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
+}
+
+/// Recovers the bucket onto the machine's empty volume, and returns the new epoch.
+async fn recover(machine: &Machine, options: Options) -> u64 {
+    let recovery = open(machine, Arc::clone(&machine.store) as _, options)
+        .await
+        .unwrap();
+    let wal = wal_config(&quiet_config(machine), &machine.disk);
+    let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
+    let report = Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
+    report.epoch
+}
+
+/// Leaves a snapshot and a later record of the stream `ledger`, and returns the Writer's files.
+async fn stop_after_a_snapshot(
+    mut expected: Expected,
+    mut writer: Writer,
+    machine: &Machine,
+) -> GoldenWriter {
     expected.seal(&mut writer, "ledger").await;
     snapshot(&writer, &machine.store).await;
     expected.append(&mut writer, "ledger", 1).await;
@@ -723,4 +780,86 @@ async fn replicated() -> GoldenWriter {
         golden.add_disk(directory, &machine.disk);
     }
     golden
+}
+
+/// Starts a new Writer whose stream `ledger` has two chunks.
+async fn start_with_ledger(machine: &Machine) -> (Expected, Writer) {
+    set_keys(machine, KEYS);
+    let config = quiet_config(machine);
+    let mut expected = Expected {
+        segment_bytes: config.segment_bytes,
+        ..Expected::default()
+    };
+    let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
+    raise_feature_level(&mut writer).await;
+    expected.declare(&mut writer, "ledger", |_| {}).await;
+    expected.ship(&mut writer, "ledger", 2).await;
+    (expected, writer)
+}
+
+/// Stores a stream that has lost its producers, cursors and positions, and the command of a repair.
+async fn rebuilt() -> GoldenWriter {
+    let lost = Machine::new(&[Shipper]);
+    let (expected, writer) = Box::pin(start_with_ledger(&lost)).await;
+    writer.stop().await;
+
+    let mut machine = replacement_machine(&lost);
+    let options = Options {
+        allow_loss: true,
+        ..FROM_CHUNKS
+    };
+    let epoch = Box::pin(recover(&machine, options)).await;
+    let mut expected = expected.after_recovery(epoch);
+    machine.tasks = &[Archiver, Shipper, Cleaner, Checkpointer];
+    let mut config = quiet_config(&machine);
+    config.chunks.chunk_age = SHORT_CHUNK_AGE;
+    let mut writer = machine.start_with(config, |_| {}).await;
+    // Chunks have neither the feature level nor the declaration.
+    raise_feature_level(&mut writer).await;
+    expected.declare(&mut writer, "ledger", |_| {}).await;
+    expected.ship(&mut writer, "ledger", 2).await;
+
+    let third_chunk = machine.store.objects().into_iter().find(|(key, _)| {
+        names()
+            .parse_chunk(key)
+            .is_some_and(|name| name.base_offset.get() == 2)
+    });
+    let (key, bytes) = third_chunk.unwrap();
+    machine.store.lose(&key);
+    writer.values("ledger", 2).await;
+    wait_for_metric(&writer, "object_repairs_total", 1.0).await;
+    // The earlier points of the recovery window refer to the original.
+    machine.store.tamper(&key, bytes);
+    expected.append(&mut writer, "ledger", 1).await;
+    Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
+}
+
+/// Stores the start of an epoch with a fork index, which only a single replica sets.
+async fn forked() -> GoldenWriter {
+    let mut machine = Machine::new(&[StoreMonitor, Archiver, Shipper]);
+    let (mut expected, writer) = Box::pin(start_with_ledger(&machine)).await;
+    archived(&writer, &machine.store).await;
+    machine.kill(writer).await;
+    let mut copy = machine.copy();
+    copy.tasks = &[StoreMonitor];
+    let writer = copy.start_with(quiet_config(&copy), |_| {}).await;
+    writer.stop().await;
+
+    let started = machine.try_start(quiet_config(&machine)).await.map(drop);
+    started.expect_err("the copy has taken over");
+    let config = Config {
+        read_only: true,
+        ..quiet_config(&machine)
+    };
+    let writer = machine.start_with(config, |_| {}).await;
+    assert_eq!(continue_from(&writer, false).await.error, "");
+    writer.stop().await;
+
+    machine.tasks = &[StoreMonitor, Archiver, Shipper, Checkpointer];
+    let mut config = quiet_config(&machine);
+    config.chunks.chunk_age = SHORT_CHUNK_AGE;
+    let mut writer = machine.start_with(config, |_| {}).await;
+    expected.start_epoch(writer.get_info().await.epoch);
+    expected.append(&mut writer, "ledger", 1).await;
+    Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
 }

@@ -8,7 +8,7 @@ use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 
-use super::expected::{Cursor, Expected, Producer, Record, Stream, Subscription};
+use super::expected::{Cursor, Erasure, Expected, Producer, Record, Stream, Subscription};
 use crate::compression::compressed;
 use crate::harness::{Writer, append};
 
@@ -317,17 +317,24 @@ impl Expected {
 
     /// Erases the records with this key, and the one at this offset.
     pub(super) async fn erase(&mut self, writer: &mut Writer, name: &str, key: &str, offset: u64) {
+        let next_offset = self.streams[name].next_offset;
+        let reason = format!("request {}", self.streams[name].erasures.len() + 1);
         let request = pb::EraseRequest {
             stream: name.into(),
-            end: Some(writer.position(name, self.streams[name].next_offset).await),
+            end: Some(writer.position(name, next_offset).await),
             keys: vec![key.to_owned().into()],
             ranges: vec![pb::OffsetRange {
                 base_offset: offset,
                 next_offset: offset + 1,
             }],
-            reason: "request 1".into(),
+            reason: reason.clone(),
         };
-        writer.calls.erase(request).await.unwrap();
+        let id = writer.calls.erase(request).await.unwrap().into_inner().id;
+        self.stream(name).erasures.push(Erasure {
+            id,
+            next_offset,
+            reason,
+        });
         for record in &mut self.stream(name).records {
             if record.key == key || record.offset == offset {
                 *record = Record {

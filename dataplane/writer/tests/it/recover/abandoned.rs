@@ -410,7 +410,7 @@ async fn export_beyond_a_gap_proves_whether_its_stream_is_whole() {
     let stream = status.streams.iter().find(|it| it.name == "a").unwrap();
     assert_eq!(
         stream.loss,
-        "offsets 1 to 3 (exclusive) are left out: `pyramid export a --epoch 0 --from-offset 1`"
+        "offsets 1 to 3 (exclusive) are left out: `pyramid export a --epoch 0 --from 1`"
     );
     writer.stop().await;
 }

@@ -248,6 +248,29 @@ async fn until_reaches_back_exactly_to_the_oldest_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn until_reaches_back_exactly_to_a_rebuild_from_chunks() {
+    let (mut lost, mut writer) = Machine::with_stream_a(TASKS, &LONG_WINDOW_FLAGS).await;
+    writer.ship("a", "0").await;
+    snapshot(&writer, &lost.store).await;
+    sleep(Duration::from_secs(5)).await;
+    let last_ms = archive_record(&lost, &mut writer, "1").await;
+    writer.seal("a").await;
+    lost.kill(writer).await;
+    // The old log stays in the bucket, but is not part of the new history.
+    let machine = replacement_machine(&lost);
+    recover(&machine, FROM_CHUNKS).await.unwrap();
+    for time_ms in [1, last_ms - 1] {
+        let refusal = plan(&machine, until(time_ms)).await;
+        let Err(Error::BeforeWindow { earliest_ms }) = refusal else {
+            panic!("{refusal:?}")
+        };
+        assert_eq!(earliest_ms, last_ms);
+    }
+    let report = plan(&machine, until(last_ms)).await.unwrap();
+    assert_eq!(stream_summaries(&report), [("a", 0, 2, vec![])]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn until_needs_a_flag_after_a_minute_except_in_an_export() {
     for (seconds, needs_flag) in [(61, false), (63, true)] {
         let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;

@@ -27,7 +27,7 @@ fn request(allow_loss: bool) -> pb::ContinueFromSurvivorRequest {
     }
 }
 
-async fn continue_from(writer: &Writer, allow_loss: bool) -> pb::Recovery {
+pub(crate) async fn continue_from(writer: &Writer, allow_loss: bool) -> pb::Recovery {
     writer
         .admin
         .clone()

@@ -169,7 +169,7 @@ fn new_stream_is_bound_declared_and_ready() {
     );
 
     let bound = stream("", BOUND_SPEC, "");
-    let accepted = ("Accepted", "True", "Accepted");
+    let accepted = ("Accepted", "True", "AsExpected");
     let looking_up = fixture.decide(&bound);
     assert_eq!(looking_up.step, StreamAction::LookUp(writer_target()));
     assert_eq!(
@@ -198,10 +198,10 @@ fn new_stream_is_bound_declared_and_ready() {
             DesiredCondition::new(
                 "Accepted",
                 True,
-                "Accepted",
+                "AsExpected",
                 "Accepted by Writer pyramid-system/w",
             ),
-            DesiredCondition::new("Programmed", True, "Programmed", text),
+            DesiredCondition::new("Programmed", True, "AsExpected", text),
         ],
     };
     assert_eq!(done, expected);
@@ -216,8 +216,8 @@ fn ready_requires_a_bootstrap_entry() {
         summary(&decision),
         [
             ("Ready", "False", "Pending"),
-            ("Accepted", "True", "Accepted"),
-            ("Programmed", "True", "Programmed")
+            ("Accepted", "True", "AsExpected"),
+            ("Programmed", "True", "AsExpected")
         ]
     );
     fixture.is_bootstrap_full = true;
@@ -241,8 +241,8 @@ fn writer_outage_affects_ready_but_not_programmed() {
         (decision.desired[0].message.clone(), summary)
     };
     let down = || WriterAvailability::Down("Writer a/w is down".to_owned());
-    let accepted = (True, "Accepted");
-    let programmed = (True, "Programmed");
+    let accepted = (True, "AsExpected");
+    let programmed = (True, "AsExpected");
     let not_ready = (False, "WriterNotReady");
     let declared = || declared_lookup("mine", 2, false);
     assert_eq!(
@@ -334,7 +334,7 @@ fn recreated_stream_is_reopened_and_reattached() {
     );
     assert_eq!(
         summary(&fixture.decide(&bound))[2],
-        ("Programmed", "True", "Programmed")
+        ("Programmed", "True", "AsExpected")
     );
 }
 
@@ -578,7 +578,7 @@ fn rejection_stalls_and_timeout_is_unknown() {
         summary(&no_response),
         [
             ("Ready", "Unknown", "AdminUnreachable"),
-            ("Accepted", "True", "Accepted"),
+            ("Accepted", "True", "AsExpected"),
             ("Programmed", "Unknown", "AdminUnreachable")
         ]
     );
@@ -591,7 +591,7 @@ fn rejection_stalls_and_timeout_is_unknown() {
         summary(&refused),
         [
             ("Ready", "False", "RefusedByWriter"),
-            ("Accepted", "True", "Accepted"),
+            ("Accepted", "True", "AsExpected"),
             ("Programmed", "False", "RefusedByWriter"),
             ("Stalled", "True", "RefusedByWriter")
         ]
@@ -677,7 +677,7 @@ fn deleted_stream_is_released_once_it_is_purged() {
     fixture.lookup = failed_lookup();
     let no_response = fixture.decide(&stream);
     assert_eq!(no_response.step, StreamAction::Retry);
-    assert!(summary(&no_response).contains(&("Deleting", "True", "WriterUnreachable")));
+    assert!(summary(&no_response).contains(&("Deleting", "True", "AdminUnreachable")));
     fixture.is_purged = true;
     assert_eq!(fixture.decide(&stream).step, StreamAction::RemoveFinalizer);
 }
@@ -751,17 +751,18 @@ fn adoption_across_namespaces_needs_approval() {
     );
     assert_eq!(
         summary(&refused)[1],
-        ("Accepted", "False", "NamespaceRecreated")
+        ("Accepted", "False", "NamespaceNotApproved")
     );
     assert_eq!(
         summary(&refused)[3],
-        ("Stalled", "True", "NamespaceRecreated")
+        ("Stalled", "True", "NamespaceNotApproved")
     );
     let text = &refused.desired[1].message;
+    assert!(text.contains("from a deleted namespace"), "{text}");
     let commands = [
         "w -n pyramid-system",
         "approved-namespaces=new",
-        "purge-streams=7",
+        "erase-streams=7",
     ];
     assert!(
         commands.iter().all(|command| text.contains(command)),
@@ -790,7 +791,7 @@ fn stream_whose_id_would_change_stalls() {
             summary(&lost),
             [
                 ("Ready", "False", "StreamLost"),
-                ("Accepted", "True", "Accepted"),
+                ("Accepted", "True", "AsExpected"),
                 ("Programmed", "False", "StreamLost"),
                 ("Stalled", "True", "StreamLost")
             ]
@@ -805,7 +806,7 @@ fn stream_whose_id_would_change_stalls() {
 
 #[test]
 fn stream_that_is_being_purged_is_not_adopted() {
-    let annotated = "pyramid-system, annotations: {pyramid.dev/purge-streams: '7'}}\nspec";
+    let annotated = "pyramid-system, annotations: {pyramid.dev/erase-streams: '7'}}\nspec";
     let mut fixture = Fixture::new(declared_lookup("other", 2, true));
     fixture.writers = vec![writer(
         &WRITER_YAML.replace("pyramid-system}\nspec", annotated),
@@ -818,7 +819,7 @@ fn stream_that_is_being_purged_is_not_adopted() {
 
 #[test]
 fn purge_annotation_spares_recovered_streams() {
-    let annotated = "pyramid-system, annotations: {pyramid.dev/purge-streams: '7'}}\nspec";
+    let annotated = "pyramid-system, annotations: {pyramid.dev/erase-streams: '7'}}\nspec";
     for uid in [RECOVERED_UID, UNKNOWN_UID] {
         let mut fixture = Fixture::new(declared_lookup(uid, 0, true));
         fixture.writers = vec![writer(
@@ -849,10 +850,14 @@ fn rescued_records_are_never_offered_for_purging() {
     let without_status = stream("", BOUND_SPEC, "");
     let waiting = fixture.decide(&without_status);
     assert_eq!(waiting.step, StreamAction::Idle);
-    assert_eq!(summary(&waiting)[3], ("Stalled", "True", "OwnerUnknown"));
+    assert_eq!(
+        summary(&waiting)[3],
+        ("Stalled", "True", "NamespaceNotApproved")
+    );
     let text = &waiting.desired[3].message;
+    assert!(text.contains("do not show their owner"), "{text}");
     assert!(
-        text.ends_with("approved-namespaces=new") && !text.contains("purge"),
+        text.ends_with("approved-namespaces=new") && !text.contains("erase"),
         "{text}"
     );
 

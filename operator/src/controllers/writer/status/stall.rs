@@ -90,7 +90,7 @@ impl StatusInputs<'_> {
             problem.unwrap_or_default(),
             self.replacement_advice()
         );
-        (reasons::VOLUME_DAMAGED, message)
+        (reasons::VOLUME_UNUSABLE, message)
     }
 
     /// Describes the last recovery, followed by the `ways` to continue.
@@ -208,9 +208,12 @@ impl StatusInputs<'_> {
             _ => None,
         };
         let (reason, summary) = match only.map(|slot| (slot.is_empty(), slot.failure())) {
-            Some((true, _)) => (reasons::VOLUME_LOST, "The only replica has lost its log"),
+            Some((true, _)) => (
+                reasons::VOLUME_UNUSABLE,
+                "The only replica has lost its log",
+            ),
             Some((_, Some(PodFailure::Damaged))) => (
-                reasons::VOLUME_DAMAGED,
+                reasons::VOLUME_UNUSABLE,
                 "The volume of the only replica is damaged",
             ),
             Some(_) | None => (

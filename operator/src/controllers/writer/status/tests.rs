@@ -104,9 +104,9 @@ fn serving_writer_has_a_complete_status() {
             condition("Ready", "True", "Ready", "The Writer accepts appends"),
             condition("Degraded", "False", "ReplicasHealthy", "3 of 3 replicas are healthy"),
             condition("Progressing", "False", "Stable", ""),
-            condition("StorageReady", "True", "VolumesBound", ""),
-            condition("ObjectStoreReady", "True", "Uploading", ""),
-            condition("ReplicasSpread", "True", "Spread", ""),
+            condition("StorageReady", "True", "AsExpected", ""),
+            condition("ObjectStoreReady", "True", "AsExpected", ""),
+            condition("ReplicasSpread", "True", "AsExpected", ""),
         ],
     });
     assert_eq!(json!(three.status()), expected);
@@ -129,7 +129,7 @@ fn new_writer_is_not_ready_before_it_has_its_voters() {
     let status = new.status();
     assert_eq!(
         (state(&status, "Ready"), &status.members),
-        ("False/Bootstrapping".to_owned(), &vec![])
+        ("False/Starting".to_owned(), &vec![])
     );
     assert_eq!(
         message(&status, "Ready"),
@@ -145,7 +145,7 @@ fn refused_bootstrap_is_shown_in_the_ready_condition() {
     new.writer.status.as_mut().unwrap().members.clear();
     let refusal = "the object store did not respond in time".to_owned();
     let status = new.status_after(&WriterAction::Wait(WaitReason::Retry(refusal)));
-    assert_eq!(state(&status, "Ready"), "False/Bootstrapping");
+    assert_eq!(state(&status, "Ready"), "False/Starting");
     assert_eq!(
         message(&status, "Ready"),
         "Cannot found the Writer: the object store did not respond in time"
@@ -198,11 +198,11 @@ fn damaged_volume_stalls_with_its_remedy() {
     let mut three = Deployment::new(3);
     three.reconcile();
     three.crash(1, 81);
-    assert_eq!(three.reconcile(), ["VolumeDamaged!", "ReplicasUnhealthy!"]);
+    assert_eq!(three.reconcile(), ["VolumeUnusable!", "ReplicasUnhealthy!"]);
     let status = three.status();
     assert_eq!(
         [state(&status, "Ready"), state(&status, "Stalled")],
-        ["True/Ready", "True/VolumeDamaged"]
+        ["True/Ready", "True/VolumeUnusable"]
     );
     let text = message(&status, "Stalled");
     assert!(
@@ -298,15 +298,15 @@ fn only_replica_without_its_volume_offers_the_bucket() {
     let mut damaged = Deployment::new(1);
     empty.wipe(0);
     damaged.crash(0, 81);
-    for (one, expected) in [
-        (empty, "False/VolumeLost"),
-        (damaged, "False/VolumeDamaged"),
+    for (one, cause) in [
+        (empty, "The only replica has lost its log"),
+        (damaged, "The volume of the only replica is damaged"),
     ] {
         let status = one.status();
-        assert_eq!(
-            [state(&status, "Ready"), state(&status, "StorageReady")],
-            [expected; 2]
-        );
+        for r#type in ["Ready", "StorageReady"] {
+            assert_eq!(state(&status, r#type), "False/VolumeUnusable");
+            assert!(message(&status, r#type).starts_with(cause), "{status:?}");
+        }
         let commands: Vec<_> = message(&status, "Stalled")
             .split('`')
             .skip(1)
@@ -370,14 +370,14 @@ fn node_with_a_majority_is_reported() {
 #[test]
 fn zone_with_a_majority_is_reported_if_a_move_helps() {
     for (zones, has_unused, expected) in [
-        ("abc", true, "True/Spread"),
-        ("aab", true, "False/SharedZone"),
-        ("aab", false, "True/Spread"),
-        ("aaa", true, "False/SharedZone"),
-        ("aaa", false, "True/Spread"),
-        ("aabbc", true, "True/Spread"),
-        ("aaabc", false, "False/SharedZone"),
-        ("aaabb", false, "True/Spread"),
+        ("abc", true, "True/AsExpected"),
+        ("aab", true, "False/MajorityColocated"),
+        ("aab", false, "True/AsExpected"),
+        ("aaa", true, "False/MajorityColocated"),
+        ("aaa", false, "True/AsExpected"),
+        ("aabbc", true, "True/AsExpected"),
+        ("aaabc", false, "False/MajorityColocated"),
+        ("aaabb", false, "True/AsExpected"),
     ] {
         let mut writer = Deployment::new(zones.len());
         let nodes = zones
@@ -388,6 +388,8 @@ fn zone_with_a_majority_is_reported_if_a_move_helps() {
             has_unused,
             is_unknown: false,
         };
+        let names_zone = message(&writer.status(), "ReplicasSpread").starts_with("Zone a runs");
+        assert_eq!(names_zone, expected.starts_with("False"), "{zones}");
         assert_eq!(
             state(&writer.status(), "ReplicasSpread"),
             expected,
@@ -572,7 +574,7 @@ fn recovery_reports_progress_and_result() {
     // The status keeps the result after a restarted replica has forgotten it.
     one.info(0).recovery = None;
     let expected = json!({"endedAtDrain": false, "streamCount": 2, "streams": [{
-        "name": "shop/orders", "firstOffset": 3, "nextOffset": 9,
+        "name": "shop/orders", "nextOffset": 9,
         "newestTime": "2030-01-01T00:00:00Z", "loss": "offsets 4 to below 5 are missing",
     }]});
     assert_eq!(json!(one.status().recovery), expected);
@@ -593,7 +595,7 @@ fn drain_is_reported_until_it_is_undone() {
     one.info(0).drain_token = "0:9:0123abcd".to_owned();
     assert_eq!(one.status().drain_token.unwrap(), "0:9:0123abcd");
     one.reconcile();
-    assert_eq!(state(&one.status(), "Drained"), "True/Archived");
+    assert_eq!(state(&one.status(), "Drained"), "True/AsExpected");
     one.crash(0, 1);
     assert_eq!(state(&one.status(), "Drained"), "Unknown/NoLeader");
     assert_eq!(one.status().drain_token, None);
@@ -636,7 +638,7 @@ fn key_is_not_backed_up_until_its_fingerprint_is_named() {
     one.annotate(annotation::BACKED_UP_KEYS, "true");
     assert_eq!(one.reconcile(), ["BackupUnconfirmed!"]);
     one.annotate(annotation::BACKED_UP_KEYS, first);
-    assert_eq!(state(&one.status(), "KeyBackedUp"), "True/BackupConfirmed");
+    assert_eq!(state(&one.status(), "KeyBackedUp"), "True/AsExpected");
 
     // The key is overwritten, or another one is added.
     for (keys, list) in [
@@ -653,7 +655,7 @@ fn key_is_not_backed_up_until_its_fingerprint_is_named() {
         );
     }
     one.annotate(annotation::BACKED_UP_KEYS, &format!("{second}, {first}"));
-    assert_eq!(state(&one.status(), "KeyBackedUp"), "True/BackupConfirmed");
+    assert_eq!(state(&one.status(), "KeyBackedUp"), "True/AsExpected");
 }
 
 #[test]
@@ -1098,8 +1100,10 @@ fn adoption_lasts_until_there_is_a_leader() {
     let status = one.status();
     assert_eq!(
         [state(&status, "Ready"), state(&status, "Progressing")],
-        ["False/AdoptingVolumes", "True/AdoptingVolumes"]
+        ["False/Starting", "True/Starting"]
     );
+    assert!(message(&status, "Ready").starts_with("Adopted the volumes"));
+    assert!(message(&status, "Progressing").starts_with("Starting on retained volumes"));
 }
 
 #[test]
@@ -1125,7 +1129,7 @@ fn size_that_was_never_applied_can_be_taken_back() {
     let mut one = Deployment::new(1);
     for (size, expected) in [
         ("100Gi", "False/ExpansionUnsupported"),
-        ("10Gi", "True/VolumesBound"),
+        ("10Gi", "True/AsExpected"),
     ] {
         one.writer.spec.storage.size = size.to_owned();
         let status = one.status();
