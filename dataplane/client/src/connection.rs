@@ -219,18 +219,23 @@ impl ReplicaHandle {
 
     /// Returns the gRPC client for appends, which have a connection of their own.
     pub(crate) async fn append_client(&self) -> Result<WriterClient<Channel>, Refusal> {
-        self.check_redirect().await?;
+        // An append that a hung follower has received would end with an unknown outcome.
+        if self.client.replica_count() > 1 {
+            self.check_redirect().await?;
+        }
         Ok(self.replica.append_client.clone())
     }
 
     /// Returns the gRPC client for reads, which have a connection of their own.
     pub(crate) async fn read_client(&self) -> Result<WriterClient<Channel>, Refusal> {
-        self.check_redirect().await?;
+        // TLS handshakes are most of the cost of a crowded Writer's failover.
+        if self.client.shared.replicas.is_crowded() {
+            self.check_redirect().await?;
+        }
         Ok(self.replica.read_client.clone())
     }
 
-    /// Fails with `NOT_LEADER` instead of connecting to a follower of a crowded Writer. TLS handshakes
-    /// are most of the cost of its failover.
+    /// Fails with `NOT_LEADER` instead of connecting to a follower.
     async fn check_redirect(&self) -> Result<(), Refusal> {
         let replicas = &self.client.shared.replicas;
         let Some(leader) = Box::pin(replicas.find_redirect(&self.replica)).await else {

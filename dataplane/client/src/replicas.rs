@@ -200,7 +200,7 @@ struct RoutingTable {
     current: Arc<Replica>,
     /// A counter that increases whenever `current` is set.
     generation: u64,
-    /// Whether `current` is only the next in turn after a failure, and not known to lead.
+    /// Whether `current` is only the first or the next in turn, and not known to lead.
     is_guess: bool,
 }
 
@@ -209,6 +209,11 @@ impl RoutingTable {
         self.current = replica;
         self.is_guess = false;
         self.generation += 1;
+    }
+
+    fn guess(&mut self, replica: Arc<Replica>) {
+        self.select(replica);
+        self.is_guess = true;
     }
 
     fn find(&self, address: &str) -> Option<Arc<Replica>> {
@@ -291,7 +296,7 @@ impl ReplicaSet {
             members: Vec::new(),
             current,
             generation: 0,
-            is_guess: false,
+            is_guess: true,
         };
         Ok(Self {
             transport,
@@ -333,7 +338,7 @@ impl ReplicaSet {
         known.extend(unlisted.filter_map(|address| routing.find(address)));
         routing.replicas = known;
         if routing.find(&routing.current.address).is_none() {
-            routing.select(first);
+            routing.guess(first);
         }
         self.wake.notify_one();
         self.members_outdated.notify_one();
@@ -364,25 +369,39 @@ impl ReplicaSet {
         }
         let address = leader_address(refusal).filter(|address| !address.is_empty());
         let leader = address.and_then(|address| routing.find_or_insert(&self.transport, address));
-        let is_guess = leader.is_none();
-        let replica = leader.unwrap_or_else(|| routing.next());
-        routing.select(replica);
-        routing.is_guess = is_guess;
+        if let Some(leader) = leader {
+            routing.select(leader);
+        } else {
+            let next = routing.next();
+            routing.guess(next);
+        }
         self.members_outdated.notify_one();
     }
 
-    /// Returns the leader's address if a crowded `replica` was only a guess, and names another one.
-    /// It asks on the connection that is already open, and waits a moment for an election to end.
+    /// Returns whether the Writer has so many clients that it has asked for fewer health checks.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.check_interval_ms() > CHECK_INTERVAL_MS_MIN
+    }
+
+    /// Returns the leader's address if `replica` was only a guess, and names another one. If the
+    /// Writer is crowded, it waits a moment for an election to end.
     pub(crate) async fn find_redirect(&self, replica: &Replica) -> Option<String> {
-        if !self.routing.lock().is_guess || self.check_interval_ms() == CHECK_INTERVAL_MS_MIN {
+        if !self.routing.lock().is_guess {
             return None;
         }
         let started = Instant::now();
         let mut backoff = SEARCH_BACKOFF;
         while started.elapsed() < LEADER_SEARCH_TIMEOUT {
-            let leader = replica.query_leader().await?;
+            // The connection for records may work although this one is lost.
+            let leader = timeout(PROBE_TIMEOUT, replica.query_leader())
+                .await
+                .ok()??;
             if !leader.is_empty() {
                 return Some(leader).filter(|it| !replica.has_address(it));
+            }
+            if !self.is_crowded() {
+                // The replica holds the call until the election ends, which is faster than polling.
+                return None;
             }
             sleep(self.search_delay(&mut backoff)).await;
         }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pyramid_client::append::{AppendResult, AppendSession, Options};
+use pyramid_client::fake_network::{ANY_PORT, listen};
 use pyramid_protocol::pb::v1::{Effect, Reason};
 
-use crate::{append_options, client};
+use crate::{append_options, client, client_of};
 use pyramid_client::fake_writer::{FakeWriter, refusal, request};
 
 fn session(writer: &FakeWriter) -> AppendSession {
@@ -258,4 +259,35 @@ async fn late_refusal_does_not_abort_later_appends() {
         (Reason::ResourceExhausted, Effect::NoEffect)
     );
     assert_eq!(offsets(&results[1..]), [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_follower_leaves_no_outcome_unknown() {
+    let leader = FakeWriter::with_streams(&["a"]).await;
+    // It can be connected to, but never responds.
+    let (hung, _listener) = listen(ANY_PORT);
+    let addresses = vec![hung.to_string(), leader.address.to_string()];
+    let down = vec!["down:1".to_owned()];
+
+    let new = client_of(addresses.clone());
+    let failing_over = client_of([down.clone(), addresses.clone()].concat());
+    let reconfigured = client_of(down);
+    reconfigured.set_addresses(&addresses).unwrap();
+    for client in [new, failing_over, reconfigured] {
+        let session = AppendSession::new(client, append_options());
+        session.append(request("a", "x")).await.await.unwrap();
+    }
+    assert_eq!(leader.values("a"), ["x"; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn known_leader_is_not_checked_for_each_session() {
+    let leader = FakeWriter::with_streams(&["a"]).await;
+    let client = client_of(vec![leader.address.to_string(), "down:1".to_owned()]);
+    for _ in 0..20 {
+        let session = AppendSession::new(client.clone(), append_options());
+        session.append(request("a", "x")).await.await.unwrap();
+    }
+    // The first session has checked it, and so has the monitor.
+    assert_eq!(leader.inspect(|state| state.leader_checks), 2);
 }
