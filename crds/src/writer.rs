@@ -169,6 +169,11 @@ const CPU_REQUEST_RULE: &str = request_within_limit_rule!("cpu");
         json_path = ".status.conditions[?(@.type=='Degraded')].status"
     ),
     printcolumn(
+        name = "Bucket-Ready",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type=='ObjectStoreReady')].status"
+    ),
+    printcolumn(
         name = "Reason",
         type_ = "string",
         json_path = ".status.conditions[?(@.type=='Ready')].reason",

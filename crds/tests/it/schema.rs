@@ -209,7 +209,7 @@ fn columns_and_short_names_match_the_docs() {
         })
         .collect();
     let expected = [
-        r#""pwr" "pyramid": Replicas Up Leader Streams Ready Degraded Reason Recovery-Point Age"#,
+        r#""pwr" "pyramid": Replicas Up Leader Streams Ready Degraded Bucket-Ready Reason Recovery-Point Age"#,
         r#""pstr" "pyramid": Writer Next Bytes Ready Reason Recovery-Point Age"#,
         r#""psub" "pyramid": Mode Streams Lag Lag-Seconds Parked Caught-Up Pushers Ready Reason Delivering Age"#,
     ];

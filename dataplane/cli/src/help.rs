@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 
+use clap::builder::Resettable::Reset;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
 
@@ -127,6 +128,34 @@ fn is_hidden(flag: &Arg, path: &str) -> bool {
     HIDDEN
         .iter()
         .any(|(flags, paths)| flags.contains(&name) && paths.contains(&path))
+}
+
+/// Returns the commands without their hidden flags, which `clap_complete` would offer. The result
+/// lacks the rules between flags, so it is not for parsing.
+pub(crate) fn for_completion(mut root: Command) -> Command {
+    root.build();
+    // clap cannot remove a flag, and a copy needs names that live as long as the program.
+    copy_visible(Box::leak(Box::new(root)))
+}
+
+fn copy_visible(command: &'static Command) -> Command {
+    let visible = command.get_arguments().filter(|it| !it.is_hide_set());
+    // Global flags are already in each command, and a rule may name a hidden flag.
+    let flags = visible.cloned().map(|flag| {
+        flag.global(false)
+            .conflicts_with(Reset)
+            .requires(Reset)
+            .required_unless_present(Reset)
+    });
+    Command::new(command.get_name())
+        .about(command.get_about().cloned().unwrap_or_default())
+        .version(command.get_version())
+        .visible_aliases(command.get_visible_aliases())
+        .disable_help_flag(true)
+        .disable_help_subcommand(true)
+        .disable_version_flag(true)
+        .args(flags)
+        .subcommands(command.get_subcommands().map(copy_visible))
 }
 
 /// Adds a tip if the `first` argument is an unknown flag. kubectl accepts flags in that place.

@@ -230,7 +230,8 @@ struct CompletionArgs {
 /// Prints the completion script, regardless of `--output`.
 fn print_completion(args: &CompletionArgs, output: &mut Output) -> anyhow::Result<()> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut parser(), "pyramid", &mut script);
+    let mut root = help::for_completion(parser());
+    clap_complete::generate(args.shell, &mut root, "pyramid", &mut script);
     let script = String::from_utf8(script)?;
     script
         .trim_end()

@@ -44,6 +44,9 @@ spec:
     - jsonPath: .status.conditions[?(@.type=='Degraded')].status
       name: Degraded
       type: string
+    - jsonPath: .status.conditions[?(@.type=='ObjectStoreReady')].status
+      name: Bucket-Ready
+      type: string
     - jsonPath: .status.conditions[?(@.type=='Ready')].reason
       name: Reason
       priority: 1

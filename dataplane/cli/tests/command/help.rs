@@ -370,3 +370,20 @@ fn bash_completes_subcommands() {
     let mut command = shell(&format!("bash -c '{script}'"), Path::new("/"));
     assert_eq!(run(&mut command).ok(), "stream\n");
 }
+
+#[test]
+fn completion_offers_only_visible_flags() {
+    let output = |line: &str| run(&mut shell(line, Path::new("/"))).ok();
+    for name in ["bash", "elvish", "fish", "powershell", "zsh"] {
+        let script = output(&format!("pyramid completion {name}"));
+        assert!(script.contains("allow-loss"), "{name}");
+        assert!(!script.contains("restore-owner-file"), "{name}");
+    }
+    for (command, offered) in [("create", "--admin\n"), ("ls", "\n")] {
+        let script = format!(
+            "eval \"$(pyramid completion bash)\"; COMP_WORDS=(pyramid stream {command} --adm) \
+             COMP_CWORD=3; _pyramid pyramid --adm {command}; echo \"${{COMPREPLY[@]}}\""
+        );
+        assert_eq!(output(&format!("bash -c '{script}'")), offered);
+    }
+}
