@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::net::{self, Connect};
@@ -220,9 +219,7 @@ impl ReplicaHandle {
     /// Returns the gRPC client for appends, which have a connection of their own.
     pub(crate) async fn append_client(&self) -> Result<WriterClient<Channel>, Refusal> {
         // An append that a hung follower has received would end with an unknown outcome.
-        if self.client.replica_count() > 1 {
-            self.check_redirect().await?;
-        }
+        self.check_guess().await?;
         Ok(self.replica.append_client.clone())
     }
 
@@ -230,19 +227,15 @@ impl ReplicaHandle {
     pub(crate) async fn read_client(&self) -> Result<WriterClient<Channel>, Refusal> {
         // TLS handshakes are most of the cost of a crowded Writer's failover.
         if self.client.shared.replicas.is_crowded() {
-            self.check_redirect().await?;
+            self.check_guess().await?;
         }
         Ok(self.replica.read_client.clone())
     }
 
-    /// Fails with `NOT_LEADER` instead of connecting to a follower.
-    async fn check_redirect(&self) -> Result<(), Refusal> {
+    /// Fails instead of opening a connection for records to a replica that would not serve them.
+    async fn check_guess(&self) -> Result<(), Refusal> {
         let replicas = &self.client.shared.replicas;
-        let Some(leader) = Box::pin(replicas.find_redirect(&self.replica)).await else {
-            return Ok(());
-        };
-        let message = format!("this replica is not the leader; retry at {leader}");
-        Err(Refusal::new(Reason::NotLeader, message).with_detail(Detail::LeaderAddress(leader)))
+        Box::pin(replicas.check_guess(&self.replica, self.generation)).await
     }
 
     /// Reports that an open call has received a response, so the next health check can be skipped.
@@ -272,8 +265,7 @@ impl ReplicaHandle {
         async move {
             // The replica owns the sender, so this cannot fail.
             abandoned.changed().await.ok();
-            let message = format!("the replica at {} has stopped responding", replica.address);
-            Refusal::unknown(Reason::Unavailable, message)
+            replica.unresponsive_refusal()
         }
     }
 

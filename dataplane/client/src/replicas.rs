@@ -40,6 +40,9 @@ use crate::redial::Redial;
 const DISCOVERED_REPLICAS_MAX: usize = 2 * MEMBERS_MAX;
 /// The number of check intervals after which the members are fetched. After a failover, it is one.
 const MEMBERS_INTERVALS: u32 = 5;
+/// The number of check intervals for which a replica that is only a guess may not respond. If it
+/// leads and has lost only that connection, the next replica redirects to it.
+const GUESS_INTERVALS: u32 = 5;
 /// The timeout of a probe. It exceeds those of the TCP and TLS handshakes, because a channel
 /// suspends a handshake for which no call waits, and fails its next call with it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,15 +161,21 @@ impl Replica {
     /// Queries the replica for the leader's address. Returns an empty address if it knows no
     /// leader, and `None` if the call fails for another reason.
     async fn query_leader(&self) -> Option<String> {
-        match self
-            .grpc_client
-            .clone()
-            .check_leader(pb::CheckLeaderRequest {})
-            .await
-        {
-            Ok(_) => Some(self.address.clone()),
-            Err(status) => leader_address(&Refusal::from_status(&status)).map(str::to_owned),
+        match self.check_leader().await {
+            Ok(()) => Some(self.address.clone()),
+            Err(refusal) => leader_address(&refusal).map(str::to_owned),
         }
+    }
+
+    async fn check_leader(&self) -> Result<(), Refusal> {
+        let mut calls = self.grpc_client.clone();
+        let response = calls.check_leader(pb::CheckLeaderRequest {}).await;
+        response.map(drop).map_err(|it| Refusal::from_status(&it))
+    }
+
+    pub(crate) fn unresponsive_refusal(&self) -> Refusal {
+        let message = format!("the replica at {} has stopped responding", self.address);
+        Refusal::unknown(Reason::Unavailable, message)
     }
 }
 
@@ -383,31 +392,40 @@ impl ReplicaSet {
         self.check_interval_ms() > CHECK_INTERVAL_MS_MIN
     }
 
-    /// Returns the leader's address if `replica` was only a guess, and names another one. If the
-    /// Writer is crowded, it waits a moment for an election to end.
-    pub(crate) async fn find_redirect(&self, replica: &Replica) -> Option<String> {
-        if !self.routing.lock().is_guess {
-            return None;
+    /// Asks a `replica` that is only a guess whether it leads. It passes if it does, or if it knows
+    /// no leader. If the Writer is crowded, this first waits a moment for an election to end.
+    pub(crate) async fn check_guess(
+        &self,
+        replica: &Replica,
+        generation: u64,
+    ) -> Result<(), Refusal> {
+        if self.count() == 1 || !self.routing.lock().is_guess {
+            return Ok(());
         }
         let started = Instant::now();
         let mut backoff = SEARCH_BACKOFF;
         while started.elapsed() < LEADER_SEARCH_TIMEOUT {
-            // The connection for records may work although this one is lost.
-            let leader = timeout(PROBE_TIMEOUT, replica.query_leader())
-                .await
-                .ok()??;
-            if !leader.is_empty() {
-                return Some(leader).filter(|it| !replica.has_address(it));
-            }
-            if !self.is_crowded() {
+            let check = timeout(
+                self.check_interval() * GUESS_INTERVALS,
+                replica.check_leader(),
+            );
+            let Err(refusal) = check.await.map_err(|_| replica.unresponsive_refusal())? else {
+                break;
+            };
+            match leader_address(&refusal) {
+                Some("") if self.is_crowded() => sleep(self.search_delay(&mut backoff)).await,
                 // The replica holds the call until the election ends, which is faster than polling.
-                return None;
+                Some("") => return Ok(()),
+                Some(leader) if replica.has_address(leader) => break,
+                Some(_) | None => return Err(refusal),
             }
-            sleep(self.search_delay(&mut backoff)).await;
         }
-        // Without a majority, this replica is as good as any for reads of history.
-        self.routing.lock().is_guess = false;
-        None
+        // It leads, or there is no majority, and it is as good as any for reads of history.
+        let mut routing = self.routing.lock();
+        if routing.generation == generation {
+            routing.is_guess = false;
+        }
+        Ok(())
     }
 
     /// Queries all replicas at once, and returns the first leader that one of them names.

@@ -281,6 +281,32 @@ async fn hung_follower_leaves_no_outcome_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn append_has_no_effect_if_no_replica_has_ever_responded() {
+    let (hung, _listener) = listen(ANY_PORT);
+    let client = client_of(vec![hung.to_string(), "down:1".to_owned()]);
+    let session = AppendSession::new(client, append_options());
+    let result = session.append(request("a", "x")).await.await;
+    assert_eq!(
+        reason_and_effect(&result),
+        (Reason::Unavailable, Effect::NoEffect)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_check_opens_no_session() {
+    let full = FakeWriter::with_streams(&["a"]).await;
+    full.change(|state| state.refuse_calls = Some(refusal(Reason::ResourceExhausted)));
+    let client = client_of(vec![full.address.to_string(), "down:1".to_owned()]);
+    let session = AppendSession::new(client, append_options());
+    let result = session.append(request("a", "x")).await.await;
+    assert_eq!(
+        reason_and_effect(&result),
+        (Reason::ResourceExhausted, Effect::NoEffect)
+    );
+    assert_eq!(full.inspect(|state| state.sessions), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn known_leader_is_not_checked_for_each_session() {
     let leader = FakeWriter::with_streams(&["a"]).await;
     let client = client_of(vec![leader.address.to_string(), "down:1".to_owned()]);
