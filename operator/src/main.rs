@@ -104,8 +104,7 @@ async fn supervise(config: Config) -> ExitCode {
         Err(error) => return report_error(&error),
     };
     let shutdown = CancellationToken::new();
-    let running = run(config, shutdown.clone());
-    tokio::pin!(running);
+    let mut running = run(config, shutdown.clone());
     let outcome = tokio::select! {
         outcome = &mut running => outcome,
         () = async {

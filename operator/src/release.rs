@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use kube::Api;
 use pyramid_crds::Writer;
 use pyramid_crds::condition::{find, reasons, types};
@@ -59,16 +60,18 @@ enum Verdict {
 /// # Errors
 ///
 /// Fails if the settings or the Writer are refused.
-pub async fn check(config: &Config, writer: Option<&str>) -> Result<(), Error> {
-    let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
-    let Some(name) = writer else { return Ok(()) };
-    let client = kubernetes::connect().await.map_err(Error::Client)?;
-    let api = Api::<Writer>::namespaced(client, &config.namespace);
-    wait(async || match api.get(name).await {
-        Ok(writer) => judge(&writer, settings.checksum.as_deref()),
-        Err(error) => Verdict::Pending(error_chain(&error)),
+pub fn check<'a>(config: &'a Config, writer: Option<&'a str>) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
+        let Some(name) = writer else { return Ok(()) };
+        let client = kubernetes::connect().await.map_err(Error::Client)?;
+        let api = Api::<Writer>::namespaced(client, &config.namespace);
+        wait(async || match api.get(name).await {
+            Ok(writer) => judge(&writer, settings.checksum.as_deref()),
+            Err(error) => Verdict::Pending(error_chain(&error)),
+        })
+        .await
     })
-    .await
 }
 
 async fn wait(mut poll: impl AsyncFnMut() -> Verdict) -> Result<(), Error> {

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use kube::Client;
 use kube::runtime::events::Reporter;
 use pyramid_runtime::audit::AuditLog;
@@ -116,52 +117,54 @@ type TaskResult = Result<&'static str, Error>;
 /// # Errors
 ///
 /// See [`Error`].
-pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
-    let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
-    let client = kubernetes::connect().await.map_err(Error::Client)?;
-    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let trust = Box::pin(load_ca(&client, &config, &settings, &*clock, &shutdown));
-    let Some(trust) = serve_probes_during(&config, trust).await? else {
-        return Ok(());
-    };
-    let location = identity::IdentityLocation {
-        directory: &config.identity,
-        namespace: &config.namespace,
-    };
-    let tls = identity::open(location, &trust, &settings, Arc::clone(&clock))
-        .map_err(|error| Error::Identity(error_chain(&error)))?;
-    let (sender, trust) = watch::channel(Arc::new(trust));
-    let reporter = Reporter {
-        controller: FIELD_MANAGER.to_owned(),
-        instance: Some(config.pod.clone()),
-    };
-    let metrics = Metrics::default();
-    let writers = WriterPool::new(&tls, &settings.cluster_domain, metrics.clone());
-    let context = Arc::new(Context {
-        client: client.clone(),
-        settings,
-        namespace: config.namespace.clone(),
-        trust,
-        writers,
-        recorder: EventRecorder::new(client, reporter),
-        metrics,
-    });
-    let stop = ShutdownTokens {
-        all: shutdown,
-        serving: CancellationToken::new(),
-    };
-    let mut tasks = JoinSet::new();
-    serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
-    spawn_certificate_tasks(&mut tasks, &context, sender, tls, &clock, &stop);
-    let candidate = ElectionCandidate {
-        leases: kube::Api::namespaced(context.client.clone(), &config.namespace),
-        // The random suffix makes a restarted container in the same Pod a different holder.
-        identity: format!("{}_{:016x}", config.pod, SystemEntropy.u64()),
-        duration: Duration::from_secs(context.settings.waits.lease_seconds.into()),
-        clock,
-    };
-    tasks.spawn(run_as_leader(candidate, context, stop.all.clone()));
-    supervise(tasks, &stop).await
+pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(async move {
+        let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
+        let client = kubernetes::connect().await.map_err(Error::Client)?;
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let trust = Box::pin(load_ca(&client, &config, &settings, &*clock, &shutdown));
+        let Some(trust) = serve_probes_during(&config, trust).await? else {
+            return Ok(());
+        };
+        let location = identity::IdentityLocation {
+            directory: &config.identity,
+            namespace: &config.namespace,
+        };
+        let tls = identity::open(location, &trust, &settings, Arc::clone(&clock))
+            .map_err(|error| Error::Identity(error_chain(&error)))?;
+        let (sender, trust) = watch::channel(Arc::new(trust));
+        let reporter = Reporter {
+            controller: FIELD_MANAGER.to_owned(),
+            instance: Some(config.pod.clone()),
+        };
+        let metrics = Metrics::default();
+        let writers = WriterPool::new(&tls, &settings.cluster_domain, metrics.clone());
+        let context = Arc::new(Context {
+            client: client.clone(),
+            settings,
+            namespace: config.namespace.clone(),
+            trust,
+            writers,
+            recorder: EventRecorder::new(client, reporter),
+            metrics,
+        });
+        let stop = ShutdownTokens {
+            all: shutdown,
+            serving: CancellationToken::new(),
+        };
+        let mut tasks = JoinSet::new();
+        serve(&mut tasks, &config, &context, &tls, &clock, &stop).await?;
+        spawn_certificate_tasks(&mut tasks, &context, sender, tls, &clock, &stop);
+        let candidate = ElectionCandidate {
+            leases: kube::Api::namespaced(context.client.clone(), &config.namespace),
+            // The random suffix makes a restarted container in the same Pod a different holder.
+            identity: format!("{}_{:016x}", config.pod, SystemEntropy.u64()),
+            duration: Duration::from_secs(context.settings.waits.lease_seconds.into()),
+            clock,
+        };
+        tasks.spawn(run_as_leader(candidate, context, stop.all.clone()));
+        supervise(tasks, &stop).await
+    })
 }
 
 /// The two stages of shutdown.

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_runtime::net::{self, TcpConnect};
@@ -122,19 +123,21 @@ pub enum Error {
 /// # Errors
 ///
 /// Fails if the call fails or times out.
-pub async fn run(args: &Args) -> Result<(), Error> {
-    let address = args.local_listen;
-    let grace = Duration::from_secs(args.grace_seconds.into());
-    let refused = |message: String| Error::Refused { address, message };
-    let channel = net::channel(Arc::new(TcpConnect), &address.to_string())
-        .map_err(|error| refused(error.to_string()))?;
-    let waited = push_wait_at_stop(grace) + DETACH_TIMEOUT;
-    let mut local = LocalClient::new(channel);
-    match timeout(waited, local.stop_pushes(pb::StopPushesRequest {})).await {
-        Ok(Ok(_response)) => Ok(()),
-        Ok(Err(status)) => Err(refused(status.message().to_owned())),
-        Err(_elapsed) => Err(Error::Timeout { address, waited }),
-    }
+pub fn run(args: &Args) -> BoxFuture<'_, Result<(), Error>> {
+    Box::pin(async move {
+        let address = args.local_listen;
+        let grace = Duration::from_secs(args.grace_seconds.into());
+        let refused = |message: String| Error::Refused { address, message };
+        let channel = net::channel(Arc::new(TcpConnect), &address.to_string())
+            .map_err(|error| refused(error.to_string()))?;
+        let waited = push_wait_at_stop(grace) + DETACH_TIMEOUT;
+        let mut local = LocalClient::new(channel);
+        match timeout(waited, local.stop_pushes(pb::StopPushesRequest {})).await {
+            Ok(Ok(_response)) => Ok(()),
+            Ok(Err(status)) => Err(refused(status.message().to_owned())),
+            Err(_elapsed) => Err(Error::Timeout { address, waited }),
+        }
+    })
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use pyramid_client::{Client, connection};
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::bootstrap::{Bootstrap, TRUST_BUNDLE_KEY, WriterAddress, find_stream};
@@ -72,22 +73,24 @@ impl Default for Environment {
 ///
 /// Fails if a port cannot be opened, or a task panics. An unavailable dependency is retried and is
 /// not an error.
-pub async fn run(
+pub fn run(
     config: Config,
     environment: Environment,
     ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
-) -> Result<(), Error> {
-    let local = listen_on_loopback(Some(config.local)).await?;
-    let kafka = listen_on_loopback(config.kafka).await?;
-    let ops = listen(Some(config.ops), TcpAccept::for_probes).await?;
-    let ports = Ports {
-        local,
-        kafka,
-        ops,
-        local_hosts: Vec::new(),
-    };
-    run_with(config, environment, ports, ready, shutdown).await
+) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(async move {
+        let local = listen_on_loopback(Some(config.local)).await?;
+        let kafka = listen_on_loopback(config.kafka).await?;
+        let ops = listen(Some(config.ops), TcpAccept::for_probes).await?;
+        let ports = Ports {
+            local,
+            kafka,
+            ops,
+            local_hosts: Vec::new(),
+        };
+        run_with(config, environment, ports, ready, shutdown).await
+    })
 }
 
 /// Works like [`run`], but serves on `ports` instead of the configured addresses.
@@ -95,61 +98,63 @@ pub async fn run(
 /// # Errors
 ///
 /// Fails like [`run`].
-pub async fn run_with(
+pub fn run_with(
     config: Config,
     environment: Environment,
     ports: Ports,
     ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
-) -> Result<(), Error> {
-    tracing::info!(
-        pod = config.pod_name,
-        namespace = config.namespace,
-        uid = config.pod_uid,
-        subscriptions = config.subscriptions.len(),
-        "starting the pusher"
-    );
-    let stop = shutdown.child_token();
-    let absent = bootstrap::Error::Absent.to_string();
-    let (updates_sender, updates) = watch::channel(ConfigState::Err(absent.clone()));
-    let (tls_sender, tls) = watch::channel(None);
-    let (routes_sender, routes) =
-        watch::channel(Arc::new(Routes::unresolved(&config.namespace, absent)));
-    let identity = CertificateManager {
-        directory: config.identity.clone(),
-        token: config.token.clone(),
-        bundle: config.bootstrap.join(TRUST_BUNDLE_KEY),
-        connect: Arc::clone(&environment.connect),
-        clock: environment.clock,
-        entropy: Arc::clone(&environment.entropy),
-        timing: config.pod_timing,
-    };
-    let upstreams = upstream_pool(&config, &environment.connect, &environment.entropy);
-    let mut tasks: JoinSet<Result<(), Error>> = JoinSet::new();
-    let poll = config.pod_timing.poll;
-    let watching = bootstrap::watch(config.bootstrap, poll, updates_sender);
-    let issuing = identity.run(updates.clone(), tls_sender);
-    let renewing = reload_certificates(tls.clone(), config.pod_timing, stop.clone());
-    let routing = update_routes(upstreams, updates, tls.clone(), routes_sender);
-    tasks.spawn(run_until_stopped(stop.clone(), watching));
-    tasks.spawn(run_until_stopped(stop.clone(), issuing));
-    tasks.spawn(run_until_stopped(stop.clone(), renewing));
-    tasks.spawn(run_until_stopped(stop.clone(), routing));
-    let qualified_name = |name: &String| qualified_name(&config.namespace, name).into();
-    let parts = PusherParts {
-        routes,
-        subscriptions: config.subscriptions.iter().map(qualified_name).collect(),
-        connect_application: environment.connect,
-        pod: config.pod_name,
-        readiness: config.readiness,
-        pushes_max: config.pushes_max,
-        memory_bytes: config.memory_bytes,
-        timing: config.timing,
-        certificate: Arc::new(move || tls.borrow().as_ref().map(certificate_metrics)),
-        tasks,
-        stop,
-    };
-    serve(parts, ports, ready, shutdown).await
+) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(async move {
+        tracing::info!(
+            pod = config.pod_name,
+            namespace = config.namespace,
+            uid = config.pod_uid,
+            subscriptions = config.subscriptions.len(),
+            "starting the pusher"
+        );
+        let stop = shutdown.child_token();
+        let absent = bootstrap::Error::Absent.to_string();
+        let (updates_sender, updates) = watch::channel(ConfigState::Err(absent.clone()));
+        let (tls_sender, tls) = watch::channel(None);
+        let (routes_sender, routes) =
+            watch::channel(Arc::new(Routes::unresolved(&config.namespace, absent)));
+        let identity = CertificateManager {
+            directory: config.identity.clone(),
+            token: config.token.clone(),
+            bundle: config.bootstrap.join(TRUST_BUNDLE_KEY),
+            connect: Arc::clone(&environment.connect),
+            clock: environment.clock,
+            entropy: Arc::clone(&environment.entropy),
+            timing: config.pod_timing,
+        };
+        let upstreams = upstream_pool(&config, &environment.connect, &environment.entropy);
+        let mut tasks: JoinSet<Result<(), Error>> = JoinSet::new();
+        let poll = config.pod_timing.poll;
+        let watching = bootstrap::watch(config.bootstrap, poll, updates_sender);
+        let issuing = identity.run(updates.clone(), tls_sender);
+        let renewing = reload_certificates(tls.clone(), config.pod_timing, stop.clone());
+        let routing = update_routes(upstreams, updates, tls.clone(), routes_sender);
+        tasks.spawn(run_until_stopped(stop.clone(), watching));
+        tasks.spawn(run_until_stopped(stop.clone(), issuing));
+        tasks.spawn(run_until_stopped(stop.clone(), renewing));
+        tasks.spawn(run_until_stopped(stop.clone(), routing));
+        let qualified_name = |name: &String| qualified_name(&config.namespace, name).into();
+        let parts = PusherParts {
+            routes,
+            subscriptions: config.subscriptions.iter().map(qualified_name).collect(),
+            connect_application: environment.connect,
+            pod: config.pod_name,
+            readiness: config.readiness,
+            pushes_max: config.pushes_max,
+            memory_bytes: config.memory_bytes,
+            timing: config.timing,
+            certificate: Arc::new(move || tls.borrow().as_ref().map(certificate_metrics)),
+            tasks,
+            stop,
+        };
+        serve(parts, ports, ready, shutdown).await
+    })
 }
 
 fn upstream_pool(

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use pyramid_client::{Client, connection};
 use pyramid_runtime::net::{self, Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Entropy, SystemClock, SystemEntropy};
@@ -85,14 +86,16 @@ pub struct ListenAddresses {
 /// # Errors
 ///
 /// Returns any fatal [`Error`]. An unreachable Writer or application is retried instead.
-pub async fn run(
+pub fn run(
     config: Config,
     ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
-) -> Result<(), Error> {
-    let environment = Environment::open(&config)?;
-    let ports = Ports::open(&config).await?;
-    run_with(config, environment, ports, ready, shutdown).await
+) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(async move {
+        let environment = Environment::open(&config)?;
+        let ports = Ports::open(&config).await?;
+        run_with(config, environment, ports, ready, shutdown).await
+    })
 }
 
 impl Environment {
@@ -146,15 +149,17 @@ impl Ports {
     /// # Errors
     ///
     /// Returns [`Error::NotLoopback`] or [`Error::Listen`].
-    pub async fn open(config: &Config) -> Result<Self, Error> {
-        let local = listen_on_loopback(config.local).await?;
-        let kafka = listen_on_loopback(config.kafka).await?;
-        let ops = listen(config.ops, TcpAccept::for_probes).await?;
-        Ok(Self {
-            local,
-            kafka,
-            ops,
-            local_hosts: Vec::new(),
+    pub fn open(config: &Config) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
+            let local = listen_on_loopback(config.local).await?;
+            let kafka = listen_on_loopback(config.kafka).await?;
+            let ops = listen(config.ops, TcpAccept::for_probes).await?;
+            Ok(Self {
+                local,
+                kafka,
+                ops,
+                local_hosts: Vec::new(),
+            })
         })
     }
 }
@@ -188,81 +193,84 @@ pub(crate) async fn listen(
 /// # Errors
 ///
 /// Fails like [`run`].
-pub async fn run_with(
+pub fn run_with(
     config: Config,
     environment: Environment,
     ports: Ports,
     ready: oneshot::Sender<ListenAddresses>,
     shutdown: CancellationToken,
-) -> Result<(), Error> {
-    let Config {
-        writers,
-        subscriptions,
-        pod,
-        timing,
-        pushes_max,
-        readiness,
-        ..
-    } = config;
-    let Environment {
-        connect,
-        connect_application,
-        entropy,
-        fetcher,
-        tls,
-    } = environment;
-    let call_timeout = timing.call_timeout;
-    let options = connection::Options {
-        addresses: writers,
-        connect,
-        entropy,
-        call_timeout,
-    };
-    let client = Client::new(options).map_err(Error::Writer)?;
-    let upstream = Arc::new(Upstream {
-        writer: "".into(),
-        client,
-        fetcher: Some(fetcher),
-    });
-    let mut names: Vec<Arc<str>> = Vec::new();
-    let mut deliveries = Vec::new();
-    for subscription in subscriptions {
-        let name: Arc<str> = subscription.name.into();
-        names.push(Arc::clone(&name));
-        let upstream = Arc::clone(&upstream);
-        deliveries.push((
-            name,
-            DeliveryRoute {
-                upstream,
-                application: subscription.application,
-            },
-        ));
-    }
-    let (_fixed, routes) = watch::channel(Arc::new(Routes::single_writer(upstream, deliveries)));
-    let mut parts = PusherParts {
-        routes,
-        subscriptions: names,
-        connect_application,
-        pod,
-        readiness,
-        pushes_max,
-        memory_bytes: config.memory_bytes,
-        timing,
-        certificate: Arc::new({
-            let tls = tls.clone();
-            move || tls.as_ref().map(certificate_metrics)
-        }),
-        tasks: JoinSet::new(),
-        stop: shutdown.child_token(),
-    };
-    if let Some(tls) = tls {
-        let stop = parts.stop.clone();
-        parts.tasks.spawn(async move {
-            tls.watch(pyramid_tls::WATCH_INTERVAL, stop).await;
-            Ok(())
+) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(async move {
+        let Config {
+            writers,
+            subscriptions,
+            pod,
+            timing,
+            pushes_max,
+            readiness,
+            ..
+        } = config;
+        let Environment {
+            connect,
+            connect_application,
+            entropy,
+            fetcher,
+            tls,
+        } = environment;
+        let call_timeout = timing.call_timeout;
+        let options = connection::Options {
+            addresses: writers,
+            connect,
+            entropy,
+            call_timeout,
+        };
+        let client = Client::new(options).map_err(Error::Writer)?;
+        let upstream = Arc::new(Upstream {
+            writer: "".into(),
+            client,
+            fetcher: Some(fetcher),
         });
-    }
-    serve(parts, ports, ready, shutdown).await
+        let mut names: Vec<Arc<str>> = Vec::new();
+        let mut deliveries = Vec::new();
+        for subscription in subscriptions {
+            let name: Arc<str> = subscription.name.into();
+            names.push(Arc::clone(&name));
+            let upstream = Arc::clone(&upstream);
+            deliveries.push((
+                name,
+                DeliveryRoute {
+                    upstream,
+                    application: subscription.application,
+                },
+            ));
+        }
+        let (_fixed, routes) =
+            watch::channel(Arc::new(Routes::single_writer(upstream, deliveries)));
+        let mut parts = PusherParts {
+            routes,
+            subscriptions: names,
+            connect_application,
+            pod,
+            readiness,
+            pushes_max,
+            memory_bytes: config.memory_bytes,
+            timing,
+            certificate: Arc::new({
+                let tls = tls.clone();
+                move || tls.as_ref().map(certificate_metrics)
+            }),
+            tasks: JoinSet::new(),
+            stop: shutdown.child_token(),
+        };
+        if let Some(tls) = tls {
+            let stop = parts.stop.clone();
+            parts.tasks.spawn(async move {
+                tls.watch(pyramid_tls::WATCH_INTERVAL, stop).await;
+                Ok(())
+            });
+        }
+        serve(parts, ports, ready, shutdown).await
+    })
 }
 
 /// The inputs from which [`serve`] assembles a pusher.

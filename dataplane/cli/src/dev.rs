@@ -760,7 +760,7 @@ impl ComponentTasks {
             let serving = move || {
                 serving.send(()).ok();
             };
-            replica::run(config, environment, serving, stop)
+            replica::run(config, environment, Box::new(serving), stop)
                 .await
                 .map_err(anyhow::Error::from)
         });

@@ -75,8 +75,7 @@ async fn run(args: Args) -> Result<(), ExitError> {
         drop(out.flush());
     };
     let shutdown = CancellationToken::new();
-    let running = replica::run(config, environment, ready, shutdown.clone());
-    tokio::pin!(running);
+    let mut running = replica::run(config, environment, Box::new(ready), shutdown.clone());
     tokio::select! {
         ended = &mut running => return ended.map_err(failed),
         _ = terminate.recv() => {}

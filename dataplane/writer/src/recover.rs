@@ -55,6 +55,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::{ChunkRef, SnapshotDescriptor};
 use pyramid_protocol::{LogId, StreamId};
@@ -132,28 +133,30 @@ impl Recovery {
     /// # Errors
     ///
     /// Fails if the bucket is unreachable, has nothing to start from, or needs another key file.
-    pub async fn open(
+    pub fn open(
         source: RecoverySource,
         options: Options,
         progress: watch::Sender<RecoveryProgress>,
-    ) -> Result<Self, Error> {
-        // All attempts share the scanner, so that none repeats a download.
-        let scanner = new_scanner(&source, options, progress.clone());
-        let open = || Box::pin(Self::read(&source, Arc::clone(&scanner), options, None));
-        let mut opened = open().await;
-        let may_wait = options.drain.is_some() && !options.allow_loss;
-        let started = Instant::now();
-        while may_wait && let Some(cause) = cause_to_wait(opened.as_ref()) {
-            progress.send_modify(|progress| progress.waits_because = Some(cause));
-            sleep((started.elapsed() / 10).clamp(SURVEY_RETRY_DELAY, DRAIN_POLL_INTERVAL_MAX))
-                .await;
-            opened = match opened {
-                Ok(mut recovery) => recovery.refresh().await.map(|()| recovery),
-                Err(_) => open().await,
-            };
-        }
-        progress.send_modify(|progress| progress.waits_because = None);
-        opened
+    ) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(async move {
+            // All attempts share the scanner, so that none repeats a download.
+            let scanner = new_scanner(&source, options, progress.clone());
+            let open = || Box::pin(Self::read(&source, Arc::clone(&scanner), options, None));
+            let mut opened = open().await;
+            let may_wait = options.drain.is_some() && !options.allow_loss;
+            let started = Instant::now();
+            while may_wait && let Some(cause) = cause_to_wait(opened.as_ref()) {
+                progress.send_modify(|progress| progress.waits_because = Some(cause));
+                sleep((started.elapsed() / 10).clamp(SURVEY_RETRY_DELAY, DRAIN_POLL_INTERVAL_MAX))
+                    .await;
+                opened = match opened {
+                    Ok(mut recovery) => recovery.refresh().await.map(|()| recovery),
+                    Err(_) => open().await,
+                };
+            }
+            progress.send_modify(|progress| progress.waits_because = None);
+            opened
+        })
     }
 
     /// Like [`Self::open`], but it never waits, and if `only` names a stream, the chunks of all others
@@ -162,14 +165,16 @@ impl Recovery {
     /// # Errors
     ///
     /// See [`Self::open`].
-    pub async fn open_stream(
+    pub fn open_stream(
         source: RecoverySource,
         options: Options,
         only: Option<&str>,
         progress: watch::Sender<RecoveryProgress>,
-    ) -> Result<Self, Error> {
-        let scanner = new_scanner(&source, options, progress);
-        Box::pin(Self::read(&source, scanner, options, only)).await
+    ) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
+            let scanner = new_scanner(&source, options, progress);
+            Box::pin(Self::read(&source, scanner, options, only)).await
+        })
     }
 
     async fn read(
@@ -288,76 +293,79 @@ impl Recovery {
     /// # Errors
     ///
     /// See [`Error`]. After an error the directory is still empty, and the recovery can be retried.
-    pub async fn run(
+    pub fn run<'a>(
         mut self,
-        directory: &mut DataDir,
-        wal: &wal::Config,
-    ) -> Result<RecoveryReport, Error> {
-        if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
-            return Err(Error::DataDir(data_dir::Error::NodeMismatch { node_id }));
-        }
-        data_dir::check_free_space(directory.disk().volume().ok(), wal).map_err(Error::DataDir)?;
-        self.check()?;
-        self.scanner.start(RecoveryPhase::Claiming, 0);
-        let History { owners, epoch, .. } = &self.history;
-        // A drained Writer loses nothing by the fence. The token says nothing about any other.
-        let is_drained = self
-            .options
-            .drain
-            .is_some_and(|token| owners.is_only_owner(token.epoch));
-        let take_over = self.options.take_over || is_drained;
-        let fence = self.fencer.fence(owners, *epoch, take_over).await?;
-        self.history.is_settled = true;
-        // The old Writer confirms an object only if it finds no fence after storing it, so this
-        // listing has all that it will ever confirm.
-        self.survey_again(self.history.clone()).await?;
-        self.survey.newest = None;
-        self.scanner.outlines.lock().resize(0);
-        let scanner = &self.scanner;
-        let fencer = &self.fencer;
-        let options = self.options;
-        // The objects of a later recovery would contradict this epoch, so report the takeover first.
-        fencer.check(&fence).await?;
-        self.check_after_fence()?;
+        directory: &'a mut DataDir,
+        wal: &'a wal::Config,
+    ) -> BoxFuture<'a, Result<RecoveryReport, Error>> {
+        Box::pin(async move {
+            if let DataDirState::Member(WalIdentity { node_id, .. }) = directory.contents() {
+                return Err(Error::DataDir(data_dir::Error::NodeMismatch { node_id }));
+            }
+            data_dir::check_free_space(directory.disk().volume().ok(), wal)
+                .map_err(Error::DataDir)?;
+            self.check()?;
+            self.scanner.start(RecoveryPhase::Claiming, 0);
+            let History { owners, epoch, .. } = &self.history;
+            // A drained Writer loses nothing by the fence. The token says nothing about any other.
+            let is_drained = self
+                .options
+                .drain
+                .is_some_and(|token| owners.is_only_owner(token.epoch));
+            let take_over = self.options.take_over || is_drained;
+            let fence = self.fencer.fence(owners, *epoch, take_over).await?;
+            self.history.is_settled = true;
+            // The old Writer confirms an object only if it finds no fence after storing it, so this
+            // listing has all that it will ever confirm.
+            self.survey_again(self.history.clone()).await?;
+            self.survey.newest = None;
+            self.scanner.outlines.lock().resize(0);
+            let scanner = &self.scanner;
+            let fencer = &self.fencer;
+            let options = self.options;
+            // The objects of a later recovery would contradict this epoch, so report the takeover first.
+            fencer.check(&fence).await?;
+            self.check_after_fence()?;
 
-        let BucketSurvey {
-            listing,
-            mut replay,
-            report,
-            ..
-        } = self.survey;
-        let chunks = &scanner.chunks;
-        let entropy = &fencer.entropy;
-        let epoch = NewEpoch::new(replay.state(), &listing, fence, chunks, &**entropy);
-        let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
-        repair(chunks, &mut replay, shipped.rebuilt, epoch.at, &**entropy).await?;
-        report
-            .streams
-            .iter()
-            .for_each(|it| replay.state_mut().add_losses(it.stream_id, &it.missing));
-        if options.from_chunks && replay.state().unpaged_chunk_count() > PAGE_CHUNKS_MAX {
-            store_pages(scanner, replay.state_mut(), epoch.at, &**entropy).await?;
-        }
-        let state = epoch.start(
-            replay.state(),
-            shipped.streams,
-            chunks,
-            options.release_streams && options.declared_epoch != Some(replay.state().epoch()),
-        )?;
-        scanner.start(RecoveryPhase::Writing, 0);
-        fencer.check(&fence).await?;
-        let identity = epoch.identity;
-        let checkpoint = store(chunks, entropy, state).await?;
-        let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
-        directory
-            .restore(&identity, checkpoint.base.covers, wal, write)
-            .map_err(Error::DataDir)?;
-        // Check as late as possible, so that a recovery that has taken over since then wins.
-        fencer.check(&fence).await?;
-        directory.write_identity(identity).map_err(Error::DataDir)?;
-        Ok(RecoveryReport {
-            epoch: fence.epoch,
-            ..report
+            let BucketSurvey {
+                listing,
+                mut replay,
+                report,
+                ..
+            } = self.survey;
+            let chunks = &scanner.chunks;
+            let entropy = &fencer.entropy;
+            let epoch = NewEpoch::new(replay.state(), &listing, fence, chunks, &**entropy);
+            let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
+            repair(chunks, &mut replay, shipped.rebuilt, epoch.at, &**entropy).await?;
+            report
+                .streams
+                .iter()
+                .for_each(|it| replay.state_mut().add_losses(it.stream_id, &it.missing));
+            if options.from_chunks && replay.state().unpaged_chunk_count() > PAGE_CHUNKS_MAX {
+                store_pages(scanner, replay.state_mut(), epoch.at, &**entropy).await?;
+            }
+            let state = epoch.start(
+                replay.state(),
+                shipped.streams,
+                chunks,
+                options.release_streams && options.declared_epoch != Some(replay.state().epoch()),
+            )?;
+            scanner.start(RecoveryPhase::Writing, 0);
+            fencer.check(&fence).await?;
+            let identity = epoch.identity;
+            let checkpoint = store(chunks, entropy, state).await?;
+            let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
+            directory
+                .restore(&identity, checkpoint.base.covers, wal, write)
+                .map_err(Error::DataDir)?;
+            // Check as late as possible, so that a recovery that has taken over since then wins.
+            fencer.check(&fence).await?;
+            directory.write_identity(identity).map_err(Error::DataDir)?;
+            Ok(RecoveryReport {
+                epoch: fence.epoch,
+                ..report
+            })
         })
     }
 }

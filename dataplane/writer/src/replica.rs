@@ -30,6 +30,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use pyramid_protocol::compression;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::audit::AuditLog;
@@ -74,26 +75,23 @@ const STORE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the first start waits for the probe of an object store that responds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The callback that reports that a replica has started.
+pub type OnReady<'a> = Box<dyn FnOnce() + Send + 'a>;
+
 /// Runs the replica until `shutdown`. Calls `on_ready` once it accepts requests, or once an empty
 /// directory is waiting to be bootstrapped.
 ///
 /// # Errors
 ///
 /// Returns the error that stopped the replica. Exiting the process is left to the caller.
-pub async fn run(
+pub fn run(
     config: Config,
     environment: Environment,
-    on_ready: impl FnOnce() + Send,
+    on_ready: OnReady<'_>,
     shutdown: CancellationToken,
-) -> Result<(), Error> {
-    run_until(
-        config,
-        environment,
-        on_ready,
-        shutdown,
-        CancellationToken::new(),
-    )
-    .await
+) -> BoxFuture<'_, Result<(), Error>> {
+    let stopping = CancellationToken::new();
+    run_until(config, environment, on_ready, shutdown, stopping)
 }
 
 /// Works like [`run`], but cancelling `stopping` shuts down without transferring leadership. That
@@ -102,39 +100,41 @@ pub async fn run(
 /// # Errors
 ///
 /// Returns the error that stopped the replica.
-pub async fn run_until(
+pub fn run_until(
     config: Config,
     environment: Environment,
-    on_ready: impl FnOnce() + Send,
+    on_ready: OnReady<'_>,
     shutdown: CancellationToken,
     stopping: CancellationToken,
-) -> Result<(), Error> {
-    let phases = environment.phase.subscribe();
-    let records_positions = environment.tasks.contains(&Task::PositionRecorder);
-    let stop_serving = CancellationToken::new();
-    let audit = environment.audit.clone();
-    let serving = Box::pin(serve(config, environment, on_ready, stop_serving.clone()));
-    let mut serving = Box::pin(audit.flush_during(serving));
-    let handed_over = async {
-        stopping.run_until_cancelled(shutdown.cancelled()).await;
-        let member = phases.borrow().member().ok();
-        if let Some(member) = member.filter(|_| records_positions) {
-            recorder::finish(&member).await;
-        }
-        stopping
-            .run_until_cancelled(Box::pin(hand_over(phases)))
-            .await;
-    };
-    let outcome = tokio::select! {
-        biased;
-        () = handed_over => {
-            stop_serving.cancel();
-            serving.await
-        }
-        outcome = &mut serving => outcome,
-    };
-    shutdown.cancel();
-    outcome
+) -> BoxFuture<'_, Result<(), Error>> {
+    Box::pin(async move {
+        let phases = environment.phase.subscribe();
+        let records_positions = environment.tasks.contains(&Task::PositionRecorder);
+        let stop_serving = CancellationToken::new();
+        let audit = environment.audit.clone();
+        let serving = Box::pin(serve(config, environment, on_ready, stop_serving.clone()));
+        let mut serving = Box::pin(audit.flush_during(serving));
+        let handed_over = async {
+            stopping.run_until_cancelled(shutdown.cancelled()).await;
+            let member = phases.borrow().member().ok();
+            if let Some(member) = member.filter(|_| records_positions) {
+                recorder::finish(&member).await;
+            }
+            stopping
+                .run_until_cancelled(Box::pin(hand_over(phases)))
+                .await;
+        };
+        let outcome = tokio::select! {
+            biased;
+            () = handed_over => {
+                stop_serving.cancel();
+                serving.await
+            }
+            outcome = &mut serving => outcome,
+        };
+        shutdown.cancel();
+        outcome
+    })
 }
 
 /// Transfers leadership if this replica leads others, so that they need not wait for an election.
@@ -155,7 +155,7 @@ async fn hand_over(phases: watch::Receiver<MemberPhase>) {
 async fn serve(
     config: Config,
     environment: Environment,
-    on_ready: impl FnOnce() + Send,
+    on_ready: OnReady<'_>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let Environment {
@@ -384,79 +384,81 @@ impl Environment {
     ///
     /// Returns [`Error::Settings`] with the flag that needs to be changed, or
     /// [`Error::LenientDecoder`].
-    pub async fn open(
+    pub fn open(
         config: &Config,
         writer: SocketAddr,
         admin: SocketAddr,
         ops: Option<SocketAddr>,
-    ) -> Result<(Self, Addresses), Error> {
-        if !compression::is_decoder_strict() {
-            return Err(Error::LenientDecoder);
-        }
-        open_files::raise_limit();
-        let keks = SharedKeks::load(&config.kek_file)
-            .map_err(settings(format!(
-                "--kek-file {}",
-                config.kek_file.display()
-            )))?
-            .with_confirmation(config.confirm_new_keys);
-        let disk = RealDisk::open(&config.data_dir).map_err(settings(format!(
-            "--data-dir {}",
-            config.data_dir.display()
-        )))?;
-        let store = open_store(config)
-            .await
-            .map_err(settings(format!("--object-store {}", config.object_store)))?;
-        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-        let tls = match &config.tls {
-            Some(directory) => Some(
-                Tls::open_writer(directory, Arc::clone(&clock))
-                    .map_err(settings(format!("--tls {}", directory.display())))?,
-            ),
-            None => None,
-        };
-        let audit = AuditLog::default();
-        let writer = bind("--listen", writer, tls.as_ref(), &audit, |accept| accept).await?;
-        let admin = bind(
-            "--admin-listen",
-            admin,
-            tls.as_ref(),
-            &audit,
-            TcpAccept::for_probes,
-        )
-        .await?;
-        let ops = match ops {
-            Some(address) => Some(listen("--ops-listen", address).await?),
-            None => None,
-        };
-        let (raft, raft_address) = match config.raft_listen {
-            Some(address) => Some(raft_port(address, tls.as_ref(), &audit).await?).unzip(),
-            None => (None, None),
-        };
-        let listening = ops.as_ref().map(|ops| ops.1);
-        let addresses = Addresses {
-            writer: writer.1,
-            admin: admin.1,
-            ops: listening,
-            raft: raft_address,
-        };
-        let environment = Self {
-            disk: Arc::new(disk),
-            store,
-            keks,
-            clock,
-            entropy: Arc::new(SystemEntropy),
-            threads: Threads::Dedicated,
-            writer: writer.0,
-            admin: admin.0,
-            ops: ops.map(|ops| Box::new(ops.0.for_probes()) as Box<dyn Accept>),
-            raft,
-            tls,
-            audit,
-            phase: watch::Sender::default(),
-            tasks: Task::ALL,
-        };
-        Ok((environment, addresses))
+    ) -> BoxFuture<'_, Result<(Self, Addresses), Error>> {
+        Box::pin(async move {
+            if !compression::is_decoder_strict() {
+                return Err(Error::LenientDecoder);
+            }
+            open_files::raise_limit();
+            let keks = SharedKeks::load(&config.kek_file)
+                .map_err(settings(format!(
+                    "--kek-file {}",
+                    config.kek_file.display()
+                )))?
+                .with_confirmation(config.confirm_new_keys);
+            let disk = RealDisk::open(&config.data_dir).map_err(settings(format!(
+                "--data-dir {}",
+                config.data_dir.display()
+            )))?;
+            let store = open_store(config)
+                .await
+                .map_err(settings(format!("--object-store {}", config.object_store)))?;
+            let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+            let tls = match &config.tls {
+                Some(directory) => Some(
+                    Tls::open_writer(directory, Arc::clone(&clock))
+                        .map_err(settings(format!("--tls {}", directory.display())))?,
+                ),
+                None => None,
+            };
+            let audit = AuditLog::default();
+            let writer = bind("--listen", writer, tls.as_ref(), &audit, |accept| accept).await?;
+            let admin = bind(
+                "--admin-listen",
+                admin,
+                tls.as_ref(),
+                &audit,
+                TcpAccept::for_probes,
+            )
+            .await?;
+            let ops = match ops {
+                Some(address) => Some(listen("--ops-listen", address).await?),
+                None => None,
+            };
+            let (raft, raft_address) = match config.raft_listen {
+                Some(address) => Some(raft_port(address, tls.as_ref(), &audit).await?).unzip(),
+                None => (None, None),
+            };
+            let listening = ops.as_ref().map(|ops| ops.1);
+            let addresses = Addresses {
+                writer: writer.1,
+                admin: admin.1,
+                ops: listening,
+                raft: raft_address,
+            };
+            let environment = Self {
+                disk: Arc::new(disk),
+                store,
+                keks,
+                clock,
+                entropy: Arc::new(SystemEntropy),
+                threads: Threads::Dedicated,
+                writer: writer.0,
+                admin: admin.0,
+                ops: ops.map(|ops| Box::new(ops.0.for_probes()) as Box<dyn Accept>),
+                raft,
+                tls,
+                audit,
+                phase: watch::Sender::default(),
+                tasks: Task::ALL,
+            };
+            Ok((environment, addresses))
+        })
     }
 }
 

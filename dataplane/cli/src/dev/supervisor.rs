@@ -74,9 +74,8 @@ pub(super) async fn run_child(
     let (environment, _) =
         Environment::open(&config, replica.writer, replica.admin, Some(replica.ops)).await?;
     // Writing fails only if the parent has exited.
-    let ready = || drop(output.line("ready").and_then(|()| output.flush()));
-    let running = replica::run_until(config, environment, ready, hand_over.clone(), stop);
-    let mut running = Box::pin(running);
+    let ready = Box::new(|| drop(output.line("ready").and_then(|()| output.flush())));
+    let mut running = replica::run_until(config, environment, ready, hand_over.clone(), stop);
     tokio::select! {
         outcome = &mut running => return Ok(outcome?),
         () = signals.next() => hand_over.cancel(),

@@ -249,7 +249,7 @@ impl SelectedStore {
         let outage = self.find_outage(&**store, probe).await;
         let outage = outage.with_context(|| format!("--object-store {label}"))?;
         if is_first_start {
-            let checked = Box::pin(check_prefix_is_unused(store, &self.objects.store_prefix)).await;
+            let checked = check_prefix_is_unused(store, &self.objects.store_prefix).await;
             checked.map_err(|refusal| anyhow!("--object-store {label}: {}", refusal.message))?;
         } else if let Some(reason) = outage {
             print_notice(&format!(

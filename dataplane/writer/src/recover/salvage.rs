@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use futures::future::try_join_all;
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_protocol::{Batch, Offset, StoredBatch, StreamId};
@@ -42,45 +43,47 @@ impl Salvage {
     /// # Errors
     ///
     /// Fails if the object store does, or unless exactly one stream of that name has such records.
-    pub async fn open(
+    pub fn open(
         source: RecoverySource,
         name: &str,
         epoch: u64,
         from: Offset,
         progress: watch::Sender<RecoveryProgress>,
-    ) -> Result<Self, Error> {
-        let scanner = BucketScanner::of_source(source, progress);
-        let objects = archive_from(&scanner.chunks, epoch, 0)
-            .await
-            .map_err(Error::Store)?;
-        let mut plans = Vec::new();
-        for (id, hints) in Box::pin(find_streams(&scanner, name, epoch, &objects)).await? {
-            let search = SalvageSearch {
-                scanner: &scanner,
+    ) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
+            let scanner = BucketScanner::of_source(source, progress);
+            let objects = archive_from(&scanner.chunks, epoch, 0)
+                .await
+                .map_err(Error::Store)?;
+            let mut plans = Vec::new();
+            for (id, hints) in Box::pin(find_streams(&scanner, name, epoch, &objects)).await? {
+                let search = SalvageSearch {
+                    scanner: &scanner,
+                    epoch,
+                    id,
+                    from,
+                    base: None,
+                    until_ms: None,
+                };
+                let plan = Box::pin(search.plan(objects.clone(), hints)).await?;
+                plans.extend((!plan.offsets.is_empty()).then_some(plan));
+            }
+            if plans.len() > 1 {
+                return Err(Error::AmbiguousStream(
+                    plans.iter().map(|it| format!("'#{}'", it.id)).collect(),
+                ));
+            }
+            let plan = plans.pop().ok_or_else(|| Error::NothingToSalvage {
+                name: name.to_owned(),
                 epoch,
-                id,
-                from,
-                base: None,
-                until_ms: None,
-            };
-            let plan = Box::pin(search.plan(objects.clone(), hints)).await?;
-            plans.extend((!plan.offsets.is_empty()).then_some(plan));
-        }
-        if plans.len() > 1 {
-            return Err(Error::AmbiguousStream(
-                plans.iter().map(|it| format!("'#{}'", it.id)).collect(),
-            ));
-        }
-        let plan = plans.pop().ok_or_else(|| Error::NothingToSalvage {
-            name: name.to_owned(),
-            epoch,
-            from: from.get(),
-        })?;
-        let losses = plan.missing(name).chain(plan.open_end.clone()).collect();
-        Ok(Self {
-            scanner,
-            plan,
-            losses,
+                from: from.get(),
+            })?;
+            let losses = plan.missing(name).chain(plan.open_end.clone()).collect();
+            Ok(Self {
+                scanner,
+                plan,
+                losses,
+            })
         })
     }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::Offset;
@@ -169,85 +170,89 @@ impl Recovery {
     /// # Errors
     ///
     /// Fails if the object store does.
-    pub async fn verify(&self, options: VerifyOptions) -> Result<Verification, Error> {
-        let report = self.report();
-        let mut result = Verification::default();
-        let losses = report
-            .losses
-            .iter()
-            .filter(|it| !matches!(it, Loss::MissingRecords { .. }));
-        result
-            .findings
-            .extend(losses.map(|it| Finding::general(it.to_string())));
-        for stream in &report.streams {
-            let name = &stream.name;
+    pub fn verify(&self, options: VerifyOptions) -> BoxFuture<'_, Result<Verification, Error>> {
+        Box::pin(async move {
+            let report = self.report();
+            let mut result = Verification::default();
+            let losses = report
+                .losses
+                .iter()
+                .filter(|it| !matches!(it, Loss::MissingRecords { .. }));
             result
                 .findings
-                .extend(stream.missing_objects.iter().map(|(offsets, key)| {
-                    Finding::lost(key.as_ref(), name, offsets.start.get(), offsets.end.get())
-                }));
-            let notes = stream.accepted_notes();
-            result
-                .notes
-                .extend(notes.map(|note| Finding::general(format!("{name}: {note}"))));
-        }
-        if self.history.owners.is_file_lost(self.history.epoch) {
-            let key = self.scanner.chunks.names.owner_file(self.history.epoch);
-            let problem = "is missing, and a Writer archives nothing without it: start every replica \
+                .extend(losses.map(|it| Finding::general(it.to_string())));
+            for stream in &report.streams {
+                let name = &stream.name;
+                result
+                    .findings
+                    .extend(stream.missing_objects.iter().map(|(offsets, key)| {
+                        Finding::lost(key.as_ref(), name, offsets.start.get(), offsets.end.get())
+                    }));
+                let notes = stream.accepted_notes();
+                result
+                    .notes
+                    .extend(notes.map(|note| Finding::general(format!("{name}: {note}"))));
+            }
+            if self.history.owners.is_file_lost(self.history.epoch) {
+                let key = self.scanner.chunks.names.owner_file(self.history.epoch);
+                let problem = "is missing, and a Writer archives nothing without it: start every replica \
                            once with --restore-owner-file";
-            result.findings.push(Finding::of(&key, problem));
-        }
-        if let Some(behind_ms) = options
-            .end_ms_min
-            .map(|min| min.saturating_sub(report.time_ms))
-            && behind_ms > 0
-        {
-            result.findings.push(Finding::general(format!(
+                result.findings.push(Finding::of(&key, problem));
+            }
+            if let Some(behind_ms) = options
+                .end_ms_min
+                .map(|min| min.saturating_sub(report.time_ms))
+                && behind_ms > 0
+            {
+                result.findings.push(Finding::general(format!(
                 "the backup is {} s older than --max-staleness allows: check that the Writer runs, \
                  and that its bucket is replicated",
                 behind_ms.div_ceil(1_000)
             )));
-        }
-        let mut late = Vec::new();
-        let is_uploading = report.has_unfinished_upload();
-        for loss in &report.tail {
-            let is_normal = is_uploading && !matches!(loss, Loss::MissingObject { .. });
-            let list = if is_normal {
-                &mut result.notes
-            } else {
+            }
+            let mut late = Vec::new();
+            let is_uploading = report.has_unfinished_upload();
+            for loss in &report.tail {
+                let is_normal = is_uploading && !matches!(loss, Loss::MissingObject { .. });
+                let list = if is_normal {
+                    &mut result.notes
+                } else {
+                    &mut late
+                };
+                list.push(Finding::general(loss.to_string()));
+            }
+            let problem = "is missing or damaged, but a recovery can still rebuild it";
+            late.extend(
+                report
+                    .rebuilt_objects
+                    .iter()
+                    .map(|key| Finding::of(key, problem)),
+            );
+            late.extend(self.verify_key_objects().await?);
+            let log =
+                WindowLog::list(&self.scanner.chunks, &self.survey.listing, self.state()).await?;
+            let (missing, is_confirmed) =
+                Box::pin(self.confirm_missing(log.missing.clone())).await?;
+            let list = if is_confirmed {
                 &mut late
+            } else {
+                &mut result.notes
             };
-            list.push(Finding::general(loss.to_string()));
-        }
-        let problem = "is missing or damaged, but a recovery can still rebuild it";
-        late.extend(
-            report
-                .rebuilt_objects
-                .iter()
-                .map(|key| Finding::of(key, problem)),
-        );
-        late.extend(self.verify_key_objects().await?);
-        let log = WindowLog::list(&self.scanner.chunks, &self.survey.listing, self.state()).await?;
-        let (missing, is_confirmed) = Box::pin(self.confirm_missing(log.missing.clone())).await?;
-        let list = if is_confirmed {
-            &mut late
-        } else {
-            &mut result.notes
-        };
-        list.extend(missing.iter().map(|it| Finding::general(it.to_string())));
-        late.extend(Box::pin(self.verify_log(log, options.reads_all, &mut result)).await?);
-        if options.end_ms_min.is_some() {
-            result.notes.extend(late);
-        } else {
-            result.findings.extend(late);
-        }
-        Box::pin(self.verify_names(options.reads_all, &mut result)).await?;
-        let failed = Box::pin(self.verify_chunks(options.reads_all, &mut result)).await?;
-        result
-            .findings
-            .extend(Box::pin(self.confirm(failed)).await?);
-        result.abandoned = Box::pin(abandoned::find_all(&self.scanner, self.state())).await?;
-        Ok(result)
+            list.extend(missing.iter().map(|it| Finding::general(it.to_string())));
+            late.extend(Box::pin(self.verify_log(log, options.reads_all, &mut result)).await?);
+            if options.end_ms_min.is_some() {
+                result.notes.extend(late);
+            } else {
+                result.findings.extend(late);
+            }
+            Box::pin(self.verify_names(options.reads_all, &mut result)).await?;
+            let failed = Box::pin(self.verify_chunks(options.reads_all, &mut result)).await?;
+            result
+                .findings
+                .extend(Box::pin(self.confirm(failed)).await?);
+            result.abandoned = Box::pin(abandoned::find_all(&self.scanner, self.state())).await?;
+            Ok(result)
+        })
     }
 
     /// Adds a finding for each planted object, and a note for each other one that a recovery ignores.

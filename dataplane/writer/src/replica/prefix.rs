@@ -7,6 +7,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use pyramid_protocol::limits::FOUND_CLUSTERS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::text::error_chain;
@@ -42,12 +43,14 @@ const TRIES_MAX: u32 = 3;
 ///
 /// Refuses with `ALREADY_EXISTS` if there is a cluster, and with `UNAVAILABLE` if the store cannot
 /// be listed.
-pub async fn check_prefix_is_unused(
-    store: &Arc<dyn ObjectStore>,
-    prefix: &str,
-) -> Result<(), Refusal> {
-    let ids = find_clusters(store, prefix).await?;
-    ids.first().map_or(Ok(()), |id| Err(prefix_in_use(*id)))
+pub fn check_prefix_is_unused<'a>(
+    store: &'a Arc<dyn ObjectStore>,
+    prefix: &'a str,
+) -> BoxFuture<'a, Result<(), Refusal>> {
+    Box::pin(async move {
+        let ids = find_clusters(store, prefix).await?;
+        ids.first().map_or(Ok(()), |id| Err(prefix_in_use(*id)))
+    })
 }
 
 /// Checks that the cluster `new` may be founded. If not, `found` describes the existing ones.

@@ -184,12 +184,10 @@ impl Writer {
         let shutdown = CancellationToken::new();
         let (serving, served) = oneshot::channel();
         let stop = shutdown.clone();
+        // A test that does not wait has dropped the receiver.
+        let serving = Box::new(move || serving.send(()).unwrap_or_default());
         #[expect(clippy::disallowed_methods, reason = "the test awaits it in `stop`")]
-        let running = tokio::spawn(async move {
-            // A test that does not wait has dropped the receiver.
-            let serving = move || serving.send(()).unwrap_or_default();
-            replica::run(config, environment, serving, stop).await
-        });
+        let running = tokio::spawn(replica::run(config, environment, serving, stop));
         let Tenant {
             calls,
             admin,

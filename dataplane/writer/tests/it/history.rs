@@ -145,7 +145,7 @@ pub(crate) async fn recover(machine: &mut Machine, from_chunks: bool) -> Writer 
     machine.disk = SimDisk::new();
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
     let wal = wal_config(&machine.dir.config(&[]), &machine.disk);
-    Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
+    recovery.run(&mut directory, &wal).await.unwrap();
     drop(directory);
     machine.start(&[]).await
 }

@@ -138,7 +138,7 @@ async fn recover_from(
 async fn run(machine: &Machine, recovery: Recovery) -> Result<RecoveryReport, Error> {
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
     let wal = replica::wal_config(&machine.dir.config(&[]), &machine.disk);
-    Box::pin(recovery.run(&mut directory, &wal)).await
+    recovery.run(&mut directory, &wal).await
 }
 
 pub(crate) async fn recover(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {

@@ -81,13 +81,13 @@ impl Pod {
             ..Ports::default()
         };
         let shutdown = CancellationToken::new();
-        let pusher = Box::pin(pyramid_pusher::run_with(
+        let pusher = pyramid_pusher::run_with(
             pod.config(),
             pod.environment(handler)?,
             ports,
             oneshot::channel().0,
             shutdown.clone(),
-        ));
+        );
         tasks.spawn(async move {
             tokio::select! {
                 ended = pusher => ended?,

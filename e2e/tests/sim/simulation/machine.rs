@@ -279,11 +279,7 @@ impl SimMachine {
         options: recover::Options,
     ) -> anyhow::Result<impl Future<Output = Result<Recovery, recover::Error>> + use<>> {
         let source = self.recovery_source(store)?;
-        Ok(Box::pin(Recovery::open(
-            source,
-            options,
-            watch::Sender::default(),
-        )))
+        Ok(Recovery::open(source, options, watch::Sender::default()))
     }
 
     /// Discards the disk and rebuilds it from the object store and the key file. The Writer must be
@@ -404,8 +400,8 @@ impl SimMachine {
             config.chunks.chunk_age *= 2;
             config.chunks.chunk_bytes = 700;
         }
-        let running = replica::run(config, environment, || (), self.shutdown.clone());
-        self.running.spawn(Box::pin(running));
+        let running = replica::run(config, environment, Box::new(|| ()), self.shutdown.clone());
+        self.running.spawn(running);
     }
 
     pub(super) fn defect(&self) -> Option<Fault> {

@@ -653,7 +653,7 @@ async fn recover(machine: &Machine, options: Options) -> u64 {
         .unwrap();
     let wal = wal_config(&quiet_config(machine), &machine.disk);
     let mut directory = DataDir::open(Arc::new(machine.disk.clone())).unwrap();
-    let report = Box::pin(recovery.run(&mut directory, &wal)).await.unwrap();
+    let report = recovery.run(&mut directory, &wal).await.unwrap();
     report.epoch
 }
 

@@ -82,7 +82,8 @@ async fn verified(machine: &Machine, epoch: Option<u64>) -> Vec<AbandonedEpoch> 
     let recovery = open(machine, Arc::clone(&machine.store) as _, options)
         .await
         .unwrap();
-    Box::pin(recovery.verify(VerifyOptions::default()))
+    recovery
+        .verify(VerifyOptions::default())
         .await
         .unwrap()
         .abandoned

@@ -175,7 +175,7 @@ async fn repair_from_the_original_repeats_the_erasure() {
         assert_eq!(exported(&machine, TAKE_OVER).await, "- bob");
         let store = Arc::clone(&machine.store);
         let recovery = open(&machine, store as _, TAKE_OVER).await.unwrap();
-        let verified = Box::pin(recovery.verify(VerifyOptions::default())).await;
+        let verified = recovery.verify(VerifyOptions::default()).await;
         assert_eq!(verified.unwrap().findings.len(), usize::from(is_lost));
         let report = recover(&machine, TAKE_OVER).await.unwrap();
         let state = state(&machine);
