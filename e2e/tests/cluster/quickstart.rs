@@ -8,6 +8,7 @@ use pyramid_e2e::process::{DEADLINE, log_line, program};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::scenarios::env_var;
 use crate::scenarios::replicas::ReplicatedWriter;
 use crate::scenarios::shop::Shop;
 
@@ -79,7 +80,11 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
     for ShellBlock { heading, lines } in shell_blocks(QUICKSTART_DOC).into_iter().chain(again) {
         if heading == "Remove" {
             check_raft_port_is_closed(cluster).await?;
-            check_pods_stay_up(cluster).await?;
+            kill_leader(&shop).await?;
+            // `make cluster-smoke` leaves out the long wait.
+            if env_var("PYRAMID_SKIP_UPTIME").is_none() {
+                check_pods_stay_up(cluster).await?;
+            }
             let pyramid = program("pyramid")?;
             cluster
                 .shell(&format!(
@@ -133,10 +138,16 @@ async fn check_raft_port_is_closed(cluster: &Cluster) -> anyhow::Result<()> {
         .await
 }
 
+/// The page only deletes the leader's Pod, which hands over first. A kill needs an election.
+async fn kill_leader(shop: &Shop<'_>) -> anyhow::Result<()> {
+    let writer = ReplicatedWriter::default_in(shop.cluster);
+    writer.wait_healthy(3).await?;
+    writer.kill_leader().await?;
+    shop.wait_more_orders(ORDERS_MIN).await?;
+    writer.wait_healthy(3).await.map(drop)
+}
+
 async fn check_pods_stay_up(cluster: &Cluster) -> anyhow::Result<()> {
-    ReplicatedWriter::default_in(cluster)
-        .wait_healthy(3)
-        .await?;
     let running = "--field-selector=status.phase=Running";
     let columns = "--output=custom-columns=NAME:.metadata.name,UID:.metadata.uid";
     let pods = async || {

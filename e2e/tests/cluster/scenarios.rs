@@ -3,8 +3,8 @@
 //! A typical scenario creates its own namespace, appends numbered records, injects a fault, and
 //! then checks the application's table for lost, duplicated or reordered records.
 //!
-//! `make cluster-test SCENARIOS="mesh:: broadcast"` selects scenarios by parts of their names, or
-//! by their mark. A cluster starts only if one of its scenarios is selected. With
+//! `make cluster-test SCENARIOS="mesh:: broadcast"` selects scenarios by parts of their names.
+//! A cluster starts only if one of its scenarios is selected. With
 //! `PYRAMID_CLUSTER`, all but the quickstart and the recovery run on the cluster that has this
 //! state directory.
 //!
@@ -113,16 +113,10 @@ enum Stage {
 struct Scenario {
     stage: Stage,
     name: &'static str,
-    /// A word that selects this scenario, or the empty string.
-    mark: &'static str,
     run: fn(&Cluster) -> LocalBoxFuture<'_, anyhow::Result<()>>,
 }
 
 impl Scenario {
-    fn matches(&self, word: &str) -> bool {
-        self.mark == word || self.name.contains(word)
-    }
-
     async fn run_on(&self, cluster: &Cluster) -> anyhow::Result<()> {
         timed(self.name, undisrupted(cluster, (self.run)(cluster))).await
     }
@@ -130,35 +124,29 @@ impl Scenario {
 
 /// Builds the table of scenarios.
 macro_rules! scenarios {
-    ($($stage:ident { $($(#[$mark:ident])? $module:ident :: $scenario:ident,)+ })+) => {
+    ($($stage:ident { $($module:ident :: $scenario:ident,)+ })+) => {
         &[$($(Scenario {
             stage: Stage::$stage,
             name: concat!(stringify!($module), "::", stringify!($scenario)),
-            mark: concat!($(stringify!($mark))?),
             run: |cluster| $module::$scenario(cluster).boxed_local(),
         },)+)+]
     };
 }
 
 /// All scenarios, in the order in which each stage starts them.
-///
-/// `make cluster-smoke` runs those with the mark `smoke`. They must belong to the first three
-/// stages. They must not take longer than the quickstart, measure a duration, or depend on another
-/// scenario.
 const SCENARIOS: &[Scenario] = scenarios! {
     Quickstart {
-        #[smoke] quickstart::commands_work_as_documented,
+        quickstart::commands_work_as_documented,
     }
     Concurrent {
         replicas::writer_grows_heals_and_shrinks,
-        #[smoke] replicas::killed_leader_loses_no_order,
         wiring::subscription_reports_delivery_state,
         wiring::missing_sidecar_is_reported,
         admission::injection_changes_nothing_else,
         admission::invalid_and_reserved_names_are_rejected,
         admission::only_new_pods_in_enabled_namespaces_are_injected,
-        #[smoke] admission::policy_rejects_pods_that_the_webhook_skipped,
-        #[smoke] deletion::deleted_stream_loses_its_records,
+        admission::policy_rejects_pods_that_the_webhook_skipped,
+        deletion::deleted_stream_loses_its_records,
         deletion::retention_deletes_old_chunks,
         deletion::replaced_stream_halts_its_consumer,
         deletion::recreated_retained_stream_is_the_same,
@@ -170,28 +158,28 @@ const SCENARIOS: &[Scenario] = scenarios! {
         delivery::subscriptions_use_their_own_ports,
         delivery::exclusive_subscription_fails_over,
         delivery::label_selector_follows_new_streams,
-        #[smoke] remote::writer_serves_two_namespaces,
-        #[smoke] authorization::unauthorized_pods_cannot_append_read_or_attach,
-        #[smoke] authorization::issuer_trusts_only_valid_tokens,
+        remote::writer_serves_two_namespaces,
+        authorization::unauthorized_pods_cannot_append_read_or_attach,
+        authorization::issuer_trusts_only_valid_tokens,
         authorization::revoked_access_stops_traffic_until_restored,
         volumes::lost_volume_is_never_reinitialized,
         first_day::mistyped_bucket_is_corrected,
         mesh::earlier_proxy_starts_first,
         mesh::prepended_proxy_starts_first,
         mesh::appended_proxy_starts_last,
-        #[smoke] http::curl_appends_and_a_handler_receives,
+        http::curl_appends_and_a_handler_receives,
         kafka::annotated_pod_produces_with_a_kafka_client,
         cli::cli_needs_only_a_kubeconfig,
         erasure::only_a_manager_erases_a_customer,
         shop::lost_database_is_refilled_from_bucket,
-        #[smoke] validation::server_validates_samples,
+        validation::server_validates_samples,
         validation::server_validates_update_samples,
         validation::new_object_cannot_have_a_deletion_time,
         validation::helm_rejects_invalid_values,
         validation::server_accepts_rendered_charts,
         validation::incompatible_pods_are_rejected,
         validation::only_listed_appenders_can_append,
-        #[smoke] pods::restricted_pods_run_and_jobs_complete,
+        pods::restricted_pods_run_and_jobs_complete,
         pods::pod_waits_for_its_subscription,
         pods::readiness_follows_the_annotation,
         pods::programs_serve_ipv6_clients,
@@ -201,7 +189,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         volumes::writer_keeps_running_during_expansion,
         webhook::direct_calls_have_no_side_effects,
         webhook::broken_webhook_blocks_only_annotated_pods,
-        #[smoke] wiring::misconfiguration_is_reported_until_fixed,
+        wiring::misconfiguration_is_reported_until_fixed,
     }
     Exclusive {
         // This scenario shortens the waits of a rotation, which only its own clients can follow.
@@ -227,7 +215,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         remote::force_delete_unblocks_a_dead_writer,
         wiring::default_writer_follows_the_chart,
         rbac::only_one_operator_can_be_evicted,
-        #[smoke] rbac::permissions_are_minimal,
+        rbac::permissions_are_minimal,
         rbac::pods_are_hardened,
         // This scenario must be last, because it audits the API calls that all others caused.
         rbac::grants_match_the_audit_log,
@@ -254,7 +242,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
     clippy::disallowed_methods,
     reason = "tests are configured through the environment"
 )]
-fn env_var(name: &str) -> Option<String> {
+pub(crate) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
@@ -265,7 +253,9 @@ fn selected(stage: Stage) -> Vec<&'static Scenario> {
     let words: Vec<&str> = selection.split_whitespace().collect();
     let names: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
     for word in &words {
-        let is_known = SCENARIOS.iter().any(|scenario| scenario.matches(word));
+        let is_known = SCENARIOS
+            .iter()
+            .any(|scenario| scenario.name.contains(word));
         assert!(
             is_known,
             "no scenario matches {word:?}; choose from:\n{}",
@@ -275,7 +265,9 @@ fn selected(stage: Stage) -> Vec<&'static Scenario> {
     SCENARIOS
         .iter()
         .filter(|scenario| scenario.stage == stage)
-        .filter(|scenario| words.is_empty() || words.iter().any(|word| scenario.matches(word)))
+        .filter(|scenario| {
+            words.is_empty() || words.iter().any(|word| scenario.name.contains(word))
+        })
         .collect()
 }
 

@@ -16,9 +16,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::metrics::PodMetrics;
-use super::shop::{
-    PRODUCER_DEPLOYMENT, Shop, TIMEOUT_FLAG, dedicated_writer, example, producer_with_rate,
-};
+use super::shop::{Shop, TIMEOUT_FLAG, dedicated_writer, example};
 use super::upgrade::{UPGRADE_SCRIPT, scale_operator, tag_next_version};
 
 /// The node of the producer and the consumer, which no scenario disrupts.
@@ -385,42 +383,6 @@ pub(crate) async fn writer_grows_heals_and_shrinks(cluster: &Cluster) -> anyhow:
     writer.scale(1).await?;
     writer.finish(&shop, 0).await?;
     shop.delete_with_writer(writer.name).await
-}
-
-/// The leader of three replicas is killed under load, on a Writer of its own. The producer may have
-/// to retry, because other scenarios compete for the CPU.
-pub(crate) async fn killed_leader_loses_no_order(cluster: &Cluster) -> anyhow::Result<()> {
-    let writer = ReplicatedWriter {
-        home: Shop::system(cluster),
-        name: "failover",
-    };
-    let shop = Shop::new(cluster, "failover").await?;
-    writer
-        .home
-        .apply(&dedicated_writer(writer.name).replace("  replicas: 1\n", ""))
-        .await?;
-    let bound = "spec: {writerRef: {name: failover, namespace: pyramid-system}}\n";
-    shop.apply(&format!("{}{bound}", example("stream")?))
-        .await?;
-    shop.apply_examples(&["subscription"]).await?;
-    shop.wait_subscribed().await?;
-    shop.apply_examples(&["consumer"]).await?;
-    shop.apply(&producer_with_rate(RATE)?).await?;
-    shop.kubectl(&["rollout", "status", PRODUCER_DEPLOYMENT, TIMEOUT_FLAG])
-        .await?;
-    shop.wait_orders(RATE).await?;
-    writer.wait_healthy(3).await?;
-
-    writer.kill_leader().await?;
-    shop.wait_more_orders(2 * RATE).await?;
-    writer.finish(&shop, 0).await?;
-
-    shop.delete_with_writer(writer.name).await?;
-    writer
-        .home
-        .kubectl(&["delete", "pvc", &writer.selector(), "--wait=false"])
-        .await
-        .map(drop)
 }
 
 /// Deletes the leader's Pod again and again, each time as soon as the previous one is back.

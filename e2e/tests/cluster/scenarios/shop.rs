@@ -23,7 +23,7 @@ pub(crate) const LOAD_RATE: u64 = 200;
 const PRODUCER_ARGS: &str =
     r#"args: ["produce", "--stream", "orders", "--producer", "orders-producer", "--rate", "10"]"#;
 
-pub(crate) const PRODUCER_DEPLOYMENT: &str = "deployment/orders-producer";
+const PRODUCER_DEPLOYMENT: &str = "deployment/orders-producer";
 
 /// The namespace of a scenario.
 pub(crate) struct Shop<'a> {
@@ -557,7 +557,7 @@ pub(crate) fn consumer_with_claim(claim: &str) -> anyhow::Result<String> {
 }
 
 /// Returns the example producer with this number of orders per second.
-pub(crate) fn producer_with_rate(rate: u64) -> anyhow::Result<String> {
+fn producer_with_rate(rate: u64) -> anyhow::Result<String> {
     producer_with_args(&PRODUCER_ARGS.replace(r#""10""#, &format!(r#""{rate}""#)))
 }
 
