@@ -36,6 +36,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let unmodified = protox::compile(FILES, ["proto"])?;
 
     let out = std::path::PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
+    // The files of an earlier run would hide that a package has been renamed or removed.
+    std::fs::remove_dir_all(&out)?;
+    std::fs::create_dir(&out)?;
     let mut opaque = unmodified.clone();
     make_opaque(&mut opaque);
     std::fs::write(out.join("bounds.rs"), generate_bounds(&opaque)?)?;
