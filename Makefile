@@ -4,6 +4,9 @@ CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 # Only tests enable this feature. A tool that is built without it compiles most dependencies again.
 SHARE_TEST_BUILD := --features tokio/test-util
+# The targets that have unit tests. `--bins` would also link a test program for each other program.
+UNIT_TESTS := --lib --bin orders --bin pyramid --bin pyramid-pusher
+TEST := $(CARGO) test --workspace --locked --no-fail-fast
 
 # Published programs are static, so that an image needs nothing else. ARCH is amd64 or arm64.
 HOST_ARCH := $(if $(filter aarch64 arm64,$(shell uname -m)),arm64,amd64)
@@ -23,7 +26,7 @@ include e2e/tools/tools.mk
 include e2e/tools/release/release.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help demo-programs demo demo-ha check fmt lint audit docs reference build programs images test-images \
+.PHONY: help demo-programs demo demo-ha check fmt lint rustdoc audit docs reference build programs images test-images \
 	examples examples-all generate test test-sim test-smoke test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
@@ -33,14 +36,9 @@ help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
 		$(MAKEFILE_LIST)
 
-##@ Start here (needs only Rust and a C compiler)
+##@ Start here (docs/internals/testing.md says what each needs)
 
-# The demos leave out S3 and Kubernetes support, which halves the build time.
-demo-programs:
-	@echo "Compiling two programs: several minutes on two cores the first time. The demo then takes seconds."
-	$(CARGO) build --locked -p pyramid -p orders --no-default-features
-
-demo: demo-programs ## send orders through a Writer and a pusher to the sample application, and check the result
+demo: demo-programs ## see the product: send 40,000 orders to a sample application, and check the result
 	docs/examples/orders/demo.sh
 	@printf '%s\n' '' 'Next, try it yourself:' '' \
 		'  export PATH=$(abspath $(TARGET))/debug:$$PATH' \
@@ -51,27 +49,20 @@ demo: demo-programs ## send orders through a Writer and a pusher to the sample a
 		'  pyramid stream read orders' '' \
 		'`make demo-ha` shows a failover, and docs/start/tutorial.md adds your own consumer.'
 
-demo-ha: demo-programs ## send orders through three replicas while leaders are killed and a disk is wiped, and check the result
-	docs/examples/orders/demo-ha.sh
-
 # The skipped tests need SeaweedFS, root, /proc or a short TMPDIR. `make test` runs more WAL workloads.
-check: ## check the format, and run the unit and crate tests affected by a change; TESTS=NAME selects tests
+check: ## after each change: check the format, and run the affected unit and crate tests; TESTS=NAME selects some
 	$(CARGO) fmt --all --check
-	PYRAMID_WORKLOADS=10 $(CARGO) test --workspace --locked --lib --bins --test it --test repo \
+	PYRAMID_WORKLOADS=10 $(CARGO) test --workspace --locked $(UNIT_TESTS) --test it --test repo \
 		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/tools/run-if-changed.sh"]' -- \
 		--skip seaweed:: --skip fault_proxy:: --skip volume:: --skip cluster::layout:: --skip cluster::unit:: $(TESTS)
 
-##@ Code
-
-fmt: ## format the code
-	$(CARGO) fmt --all
-
-lint: tools docs $(PYTHON) ## check format, lints, compatibility, documentation, workflows and dependencies; changes nothing
+lint: tools docs $(PYTHON) ## before you push: run Clippy, and check compatibility, documentation, workflows and dependencies
 	.tools/buf lint dataplane/protocol/proto
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/check.py
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/test_check.py
 	$(PYTHON)/bin/python -B e2e/tools/cycles/check.py
 	$(PYTHON)/bin/python -B e2e/tools/cycles/test_check.py
+	$(PYTHON)/bin/python -B e2e/tools/mirror/test_mirror.py
 	e2e/bench/table.py --check
 	e2e/tools/canaries/canaries.py check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
@@ -80,8 +71,31 @@ lint: tools docs $(PYTHON) ## check format, lints, compatibility, documentation,
 	.tools/shellcheck .ci/run e2e/tools/*.sh e2e/tools/*/*.sh e2e/tools/cluster/kind-stand-ins/* docs/start/*.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
+	$(CARGO) clippy --workspace --lib --bins --tests --locked -- -D warnings
 	$(CARGO) clippy --workspace --test cluster --locked -- -D warnings
+
+# The suites that mostly wait for servers run beside those that only compute. The CLI's tests and the
+# crash tests need real time and much CPU, so they run alone.
+test: build examples generate api-tools ## before you close an issue: run every suite that needs no cluster
+	code=0; \
+	$(REFERENCE) --check || code=1; \
+	$(MAKE) --no-print-directory rustdoc || code=1; \
+	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync test-crates test-servers || code=1; \
+	$(MAKE) --no-print-directory --keep-going --jobs=1 test-cli test-processes || code=1; \
+	docs/examples/orders/demo-ha.sh || code=1; \
+	exit $$code
+
+cluster-test: cluster-tools test-images $(PYTHON) ## after a change to the operator or the chart: run the cluster scenarios; SCENARIOS="mesh:: broadcast" selects some
+	@ln -sfn $(PYTHON) .tools/python
+	PYRAMID_SCENARIOS="$(SCENARIOS)" $(CARGO) test --workspace --locked --test cluster \
+		$(if $(SCENARIOS),scenarios::) -- --test-threads=1
+
+##@ Code
+
+fmt: ## format the code
+	$(CARGO) fmt --all
+
+rustdoc: ## check the API documentation, including that of private items
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items --locked $(SHARE_TEST_BUILD)
 
 audit: tools ## check the dependencies for security advisories; needs the internet
@@ -99,6 +113,17 @@ reference: build tools $(PYTHON) ## regenerate the reference pages of the CLI, C
 	PYRAMID_WRITE_DOCS=1 $(CARGO) test --workspace --locked --lib --test it metrics_reference_is_current
 
 ##@ Build
+
+# The demos leave out the cloud stores, Kubernetes and Kafka, which halves their build time. So they
+# have their own build of these crates, which is faster if it is not incremental. `make check` reuses
+# all others, because they get the features of the tests.
+DEMO_CRATES := pyramid-storage pyramid-client pyramid-writer pyramid-pusher pyramid
+
+demo-programs:
+	@echo "Compiling two programs: several minutes on two cores the first time. The demo then takes seconds."
+	$(CARGO) build --locked --no-default-features -p pyramid -p orders --bins \
+		-p pyramid-test-features --features pyramid-writer/testing $(SHARE_TEST_BUILD) \
+		$(DEMO_CRATES:%=--config profile.dev.package.%.incremental=false)
 
 # Tests start the programs of the same build, so that each crate is compiled once.
 build: ## build every program and every test, with debug checks
@@ -153,18 +178,10 @@ generate: tools $(TS_PROTO) ## generate code with protoc and with buf for Python
 			--template "{version: v1, plugins: [{plugin: $$generator, out: $$generator}]}" || exit 1; \
 	done
 
-##@ Tests (see docs/internals/testing.md for what each needs)
+##@ More tests
 
-TEST := $(CARGO) test --workspace --locked --no-fail-fast
-
-# The suites that mostly wait for servers run beside those that only compute. The CLI's tests and the
-# crash tests need real time and much CPU, so they run alone.
-test: build examples generate api-tools ## run every suite that needs no cluster
-	code=0; \
-	$(REFERENCE) --check || code=1; \
-	$(MAKE) --no-print-directory --keep-going --jobs=2 --output-sync test-crates test-servers || code=1; \
-	$(MAKE) --no-print-directory --keep-going --jobs=1 test-cli test-processes || code=1; \
-	exit $$code
+demo-ha: demo-programs ## send orders through three replicas while leaders are killed and a disk is wiped, and check the result
+	docs/examples/orders/demo-ha.sh
 
 test-sim: ## run only the simulation of `make test`
 	$(TEST) --test sim
@@ -174,7 +191,7 @@ test-smoke: build examples api-tools ## check the reference pages, and run the t
 	e2e/tools/run-listed.sh e2e/tests/smoke.txt $(TEST) --test api --test command --test process --test s3
 
 test-crates:
-	$(TEST) --lib --bins --test it --test repo --test sim
+	$(TEST) $(UNIT_TESTS) --test it --test repo --test sim
 	$(TEST) --doc
 	$(CARGO) test --locked -p pyramid-storage --no-default-features --lib object_store::settings
 
@@ -263,13 +280,8 @@ cluster-up: cluster-tools test-images ## start three Kubernetes nodes, or load n
 cluster-down: build ## stop the nodes and remove their data
 	@$(TARGET)/debug/pyramid-cluster down
 
-cluster-smoke: ## run the quickstart, a failover and ten more scenarios
-	$(MAKE) cluster-test SCENARIOS=smoke
-
-cluster-test: cluster-tools test-images $(PYTHON) ## run all scenarios that need a cluster; SCENARIOS="mesh:: broadcast" selects some
-	@ln -sfn $(PYTHON) .tools/python
-	PYRAMID_SCENARIOS="$(SCENARIOS)" $(CARGO) test --workspace --locked --test cluster \
-		$(if $(SCENARIOS),scenarios::) -- --test-threads=1
+cluster-smoke: ## run the quickstart, and kill its leader
+	PYRAMID_SKIP_UPTIME=1 $(MAKE) cluster-test SCENARIOS=quickstart::
 
 cluster-test-ipv6: ## run some scenarios on an IPv6-only cluster
 	PYRAMID_IPV6_ONLY=1 $(MAKE) cluster-test SCENARIOS="$(or $(SCENARIOS),delivery:: shop::)"

@@ -34,7 +34,7 @@ const OPENRAFT_PATHS: [&str; 3] = [
     "dataplane/writer/tests/",
 ];
 
-fn metadata() -> Value {
+pub(crate) fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--locked"])
         // Packages for other platforms have not been downloaded.

@@ -10,6 +10,7 @@
     reason = "all of this is test code"
 )]
 
+mod build_time;
 mod dependencies;
 mod documents;
 mod files;
