@@ -17,7 +17,6 @@ from psycopg_pool import ConnectionPool
 CUSTOMER_BYTES_MAX = 255
 CENTS_MAX = 10**15
 TABLES = "CREATE TABLE IF NOT EXISTS totals (customer text PRIMARY KEY, cents numeric NOT NULL)"
-ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 # One statement writes a whole push. The database adds, so shards that share a row lose no update.
 # They lock their rows in the same order, so they cannot deadlock.
 ADD = """INSERT INTO totals SELECT * FROM unnest(%s::text[], %s::numeric[]) ORDER BY 1
@@ -26,13 +25,15 @@ ADD = """INSERT INTO totals SELECT * FROM unnest(%s::text[], %s::numeric[]) ORDE
 CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
               "prepare_threshold": None}
 
-# This application serves only the pusher. Your public API is another one, on another port.
-pushes = FastAPI()
 # The pool has a connection for each of 32 shards, and some for probes.
 pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=36, open=True)
 with pool.connection() as db:
     db.execute("SELECT pg_advisory_xact_lock(hashtext('create tables'))")  # Pods can start at the same time.
     db.execute(TABLES)
+
+
+class Rejected(Exception):
+    """A record can never be applied. The argument is the response, with `offset` and `reason`."""
 
 
 def parse_order(record):
@@ -45,27 +46,34 @@ def parse_order(record):
     return customer, cents
 
 
+def apply_records(db, records):
+    totals = Counter()
+    for record in records:
+        try:
+            customer, cents = parse_order(record)
+        except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise Rejected({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"})
+        totals[customer] += cents
+    if totals:
+        db.execute(ADD, [list(totals.keys()), list(totals.values())])
+
+
+pushes = FastAPI()  # This is only for the pusher. Serve your public API on another port.
+
 @pushes.post("/")
 def handle(push: dict, request: Request):
     if "Origin" in request.headers:
         return JSONResponse({}, 403)  # Only a web page sends this header.
-    # The block is one transaction. It commits at its end, and rolls back after an exception.
-    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
-        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
-        if not matched:
-            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
-        totals = Counter()
-        for record in push["records"]:
-            try:
-                customer, cents = parse_order(record)
-            except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
-                db.rollback()
-                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"}, 422)
-            totals[customer] += cents
-        if totals:
-            db.execute(ADD, [list(totals.keys()), list(totals.values())])
-    return {"position": push["next"]}
-
+    try:
+        with pool.connection(timeout=push["timeout_ms"] / 1000) as db, db.transaction():
+            db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
+            matched, stored = db.execute(
+                "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)",
+                [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
+            if matched:
+                apply_records(db, push["records"])  # Your SQL. Only an exception rolls back.
+    except Rejected as rejection:
+        return JSONResponse(rejection.args[0], 422)
+    return {"position": push["next"]} if matched else JSONResponse({"position": stored}, 409)
 
 uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

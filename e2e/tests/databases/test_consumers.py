@@ -336,5 +336,5 @@ class PlantedBugs(Scenario):
         self.assertRaisesRegex(AssertionError, "kept a lock", self.silent_node)
 
     def test_kills_expose_an_early_commit(self):
-        self.deploy_with_bug("totals = Counter()", "totals = Counter(); db.commit()")
+        self.deploy_with_bug("totals = Counter()", "totals = Counter(); db.execute('COMMIT')")
         self.assertRaisesRegex(AssertionError, "the tables differ", self.kills)

@@ -40,8 +40,8 @@ class Guides(TestCase):
         db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
         self.reset_database(db)
         db.execute(table)
-        anchor = "        totals = Counter()"
-        source = (RECIPES / "projection.py").read_text().replace(anchor, textwrap.indent(insert, " " * 8) + anchor)
+        anchor = "    totals = Counter()"
+        source = (RECIPES / "projection.py").read_text().replace(anchor, textwrap.indent(insert, " " * 4) + anchor)
         self.start_python("-c", source)
         self.start_writer()
 
