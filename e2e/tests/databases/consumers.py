@@ -134,7 +134,7 @@ class Bank(Consumer):
         return totals(orders) + sorted((order.command,) for order in orders)
 
 
-class Readme(Consumer):
+class Bodies(Consumer):
     table = "orders"
 
     def actual(self, db):
@@ -154,4 +154,4 @@ PROJECTION_MYSQL = Projection(sys.executable, RECIPES / "projection_mysql.py")
 PARALLEL = Parallel(sys.executable, RECIPES / "parallel.py")
 PARKED = Parked(sys.executable, RECIPES / "parked.py")
 BANK = Bank(sys.executable, RECIPES / "bank.py")
-README = Readme(sys.executable, RECIPES / "consumer.py")
+SQLITE = Bodies(sys.executable, RECIPES / "consumer.py")

@@ -302,7 +302,7 @@ class SharedDatabase(TestCase):
         self.check(PostgreSQL(self).create_database(), {"totals": consumers.PROJECTION, "invoices": consumers.PARALLEL})
 
     def test_two_pods_share_a_file_of_sqlite(self):
-        self.check(SQLiteDatabase(self.directory / "consumer.db"), {"billing": consumers.README})
+        self.check(SQLiteDatabase(self.directory / "consumer.db"), {"billing": consumers.SQLITE})
 
 
 class PlantedBugs(Scenario):

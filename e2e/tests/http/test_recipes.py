@@ -1,13 +1,11 @@
-"""Runs the README's example and the recipes that use no cursors, and kills them while records flow."""
+"""Runs the recipes that use no cursors, and kills them while records flow."""
 
 import json
 import os
 import re
 import runpy
-import sqlite3
 import sys
 import threading
-from contextlib import closing
 from hashlib import sha256
 from unittest import mock
 
@@ -61,15 +59,6 @@ class Recipes(TestCase):
             "--count-command", f'psql -XAtc "{count_query}" "$DATABASE_URL"')
         others = {it["check"]: it["state"] for it in map(json.loads, result.stdout.splitlines()) if it["state"] != "ok"}
         self.assertEqual(others, {"The position survives a restart": "not_checked"}, result)
-
-    def test_readme(self):
-        readme = (ROOT / "README.md").read_text()
-        self.start_dev("--subscribe=" + re.search(r"pyramid dev --subscribe (\S+http\S+)", readme)[1])
-        self.start_python(RECIPES / "consumer.py")
-        self.assertIn('"next_offset":1', self.run_command("sh", "-c", re.search("(?m)^curl .*", readme)[0]).stdout)
-        self.wait_applied("orders")
-        with closing(sqlite3.connect(self.directory / "consumer.db")) as db:
-            self.assertEqual(db.execute("SELECT body FROM orders").fetchall(), [('{"item":"tea"}',)])
 
     def test_commands_of_the_http_guide(self):
         self.start_dev(PUSH_OVER_HTTP)

@@ -111,6 +111,15 @@ async fn console_shows_hostile_records_as_text() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn readme_works_as_documented() {
+    if network::isolate().await.unwrap() {
+        let dir = TestDir::new().unwrap();
+        let server = Postgresql::start(&dir).await.unwrap();
+        run_python("test_readme", &server.url).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn recipes_are_exact_across_kills() {
     if network::isolate().await.unwrap() {
         let dir = TestDir::new().unwrap();

@@ -2,10 +2,11 @@
 //! match the repository. `make docs` checks links, and the names of Markdown files.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::{RepoFile, assert_no_problems, checkout};
+use crate::{RepoFile, assert_no_problems, checkout, root};
 
 /// The extensions of source files. Files that programs write at runtime, such as JSON, are
 /// excluded.
@@ -103,6 +104,35 @@ fn embedded_code_matches_its_source() {
         printed, 6,
         "the number of files that documents print after {EMBED_MARKER:?}"
     );
+}
+
+/// Returns the lines of a text without the indentation of the first one.
+fn unindented<'a>(lines: &[&'a str]) -> Vec<&'a str> {
+    let first = lines[0];
+    let indentation = &first[..first.len() - first.trim_start().len()];
+    lines
+        .iter()
+        .map(|&line| line.strip_prefix(indentation).unwrap_or(line))
+        .collect()
+}
+
+/// A block after `<!-- excerpt: PATH -->` must be consecutive lines of that file.
+#[test]
+fn readme_excerpts_match_their_source() {
+    let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
+    let readme = read("README.md");
+    let excerpts: Vec<&str> = readme.split("<!-- excerpt: ").skip(1).collect();
+    assert_eq!(excerpts.len(), 2);
+    for excerpt in excerpts {
+        let (path, rest) = excerpt.split_once(" -->").unwrap();
+        let block: Vec<&str> = rest.split("```").nth(1).unwrap().lines().skip(1).collect();
+        let source = read(path);
+        let lines: Vec<&str> = source.lines().collect();
+        assert!(
+            lines.windows(block.len()).any(|it| unindented(it) == block),
+            "README.md: the block is not a part of {path}"
+        );
+    }
 }
 
 /// The pages and directories whose steps a user follows.

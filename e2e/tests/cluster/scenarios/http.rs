@@ -7,13 +7,13 @@ use pyramid_e2e::process::{DEADLINE, free_port};
 use super::shop::{CONSUMER_DEPLOYMENT, Shop, example};
 
 const NAMESPACE: &str = "http";
+/// The Stream and the Subscription that the README shows.
+const MANIFESTS: &str = include_str!("../../../../docs/examples/recipes/projection.yaml");
 
 /// `curl` appends through a Pod's pusher, which pushes the records to the Pod's HTTP handler.
 pub(crate) async fn curl_appends_and_a_handler_receives(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, NAMESPACE).await?;
-    shop.apply_examples(&["stream"]).await?;
-    let target = "  target: {protocol: HTTP, port: 8081}\n  delivery: {maxPushRecords: 1}\n";
-    shop.apply(&(example("subscription")? + target)).await?;
+    shop.apply(MANIFESTS).await?;
     shop.wait_subscribed().await?;
     let flags = "args: [--http, \"--listen=127.0.0.1:8081\", ";
     shop.apply(&example("consumer")?.replace("args: [", flags))
