@@ -183,8 +183,8 @@ generate: tools $(TS_PROTO) ## generate code with protoc and with buf for Python
 demo-ha: demo-programs ## send orders through three replicas while leaders are killed and a disk is wiped, and check the result
 	docs/examples/orders/demo-ha.sh
 
-test-sim: ## run only the simulation of `make test`
-	$(TEST) --test sim
+test-sim: ## run the simulation of `make test`, with a quarter of its ordinary seeds
+	SEEDS=10 $(TEST) --test sim
 
 test-smoke: build examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt
 	$(REFERENCE) --check
@@ -204,12 +204,12 @@ test-cli:
 test-processes:
 	$(TEST) --test process -- --test-threads=3
 
-# With SEEDS=1 the logs of all components are printed, and the long idle simulations are skipped.
-# Each seed runs with one replica and with several, unless REPLICAS is 1, 3 or 5.
-sim: ## simulate the whole system with SEEDS seeds, starting at FROM; optionally only with REPLICAS
-	SEEDS=$(or $(SEEDS),1000) FROM=$(or $(FROM),1) HOURS=$(or $(HOURS),3) \
-		$(CARGO) test --workspace --locked --test sim \
-		$(if $(LOSSES),lost_volumes,$(if $(filter 1,$(SEEDS))$(REPLICAS),every_seed)) -- --nocapture
+# SEEDS is the number of ordinary seeds with one replica, and the other simulations grow in proportion.
+# With TESTS, it is the number for each selected test, and SEEDS=1 prints the logs of all components.
+# The tests run one at a time, because each of them uses all cores.
+sim: ## simulate the whole system with SEEDS seeds, starting at FROM; TESTS=NAME selects simulations
+	SEEDS=$(or $(SEEDS),1000) FROM=$(or $(FROM),1) \
+		$(CARGO) test --workspace --locked --test sim -- --nocapture --test-threads=1 $(TESTS)
 
 torture: build ## run the crash tests with their full numbers, such as 100 kills and 50 power cuts
 	PYRAMID_WORKLOADS=500 PYRAMID_HISTORIES=2000 PYRAMID_KILL_ROUNDS=20 PYRAMID_KILLS=100 PYRAMID_POWER_CUTS=50 \

@@ -39,7 +39,8 @@ jobs:
           - {id: clients, command: make clients-test, minutes: 60, tools: true, root: true}
           - {id: kafka, command: make kafka-test, minutes: 60, tools: true, root: true}
           - {id: databases, command: make databases-test, minutes: 90, tools: true, root: true}
-          - {id: sim, command: make sim, minutes: 240}
+          # Each run has its own 10,000 seeds to choose from, and a rerun repeats them.
+          - {id: sim, command: "make sim FROM=${{ github.run_number }}0001", minutes: 240}
           - {id: fuzz, command: make fuzz, minutes: 75}
           - {id: canaries, command: make canaries, minutes: 75}
     steps:

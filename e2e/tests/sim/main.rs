@@ -1,4 +1,5 @@
-//! Deterministic simulation of the whole system. Each seed has its own faults.
+//! Deterministic simulation of the whole system. Each seed has its own faults, and [`search`] chooses
+//! the seeds.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,55 +10,25 @@
 
 #[path = "../common/markers.rs"]
 mod markers;
+mod search;
 mod simulation;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, Once};
-use std::thread;
 use std::time::Duration;
 
+use anyhow::ensure;
+use parking_lot::Mutex;
 use pyramid_e2e::process::log_line;
-use pyramid_telemetry::logs::{self, LogFormat};
 
+use self::search::{ORDINARY_SEEDS, SeedSearch};
 use self::simulation::{
     ConditionEvent, Fault, IncidentCounts, RegionEvent, RunReport, Scenario, ShardEvent,
     at_least_once, churn, cold_stream, conditions, endpoint_rate, erasure, failover, handovers,
     idle_hour, regions, shards, simulate, simulate_with, stalls,
 };
 
-/// The default number of seeds with a single replica.
-const SEEDS: u64 = 40;
-
-/// The default number of seeds with several replicas. Every fourth has five, the others three.
-const REPLICATED_SEEDS: u64 = 16;
-
-/// The totals so far are printed after this many seeds.
-const PROGRESS_SEEDS: u64 = 50;
-
-/// The default number of seeds with a lost volume.
-const VOLUME_LOSS_SEEDS: u64 = 6;
-
-/// The default number of seeds with a replicated bucket.
-const FAILOVER_SEEDS: u64 = 2;
-
-/// The default number of seeds with two regions. Any two in a row have every kind of incident.
-const REGION_SEEDS: u64 = 2;
-
-/// The default number of seeds with shards. Any four in a row have every variant of the run.
-const SHARD_SEEDS: u64 = 4;
-
-/// The default number of seeds with conditions. Any four in a row have every variant of the run.
-const CONDITION_SEEDS: u64 = 4;
-
-fn env_number(name: &str) -> Option<u64> {
-    let text = std::env::var_os(name)?.into_string().unwrap();
-    Some(
-        text.parse()
-            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
-    )
-}
+/// This many seeds with several replicas draw every kind of fault.
+const ALL_FAULTS_SEEDS: u64 = 50;
 
 /// The totals over all runs.
 #[derive(Debug, Default)]
@@ -65,6 +36,7 @@ struct RunTotals {
     runs: u64,
     acknowledged: u64,
     pushed: u64,
+    lost_records: u64,
     chunks: u64,
     checkpoints: usize,
     freed_files: usize,
@@ -87,7 +59,6 @@ struct RunTotals {
     simulated: Duration,
     faults: BTreeMap<Fault, u64>,
     scenarios: BTreeMap<Scenario, u64>,
-    failed: Vec<u64>,
 }
 
 impl RunTotals {
@@ -95,6 +66,7 @@ impl RunTotals {
         self.runs += 1;
         self.acknowledged += run.report.counts.acknowledged;
         self.pushed += run.report.counts.pushed;
+        self.lost_records += run.report.counts.unknown_not_found;
         self.chunks += run.report.counts.sealed_chunks;
         self.checkpoints += run.trace.checkpoints();
         self.freed_files += run.trace.freed_files();
@@ -123,62 +95,29 @@ impl RunTotals {
     }
 }
 
-/// Runs `SEEDS` seeds from `FROM`, each with the number of replicas that `replicas_of` returns.
-fn run_seeds(seeds_default: u64, replicas_of: impl Fn(u64) -> u64 + Sync) -> RunTotals {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("SEEDS").unwrap_or(seeds_default);
-    if seeds == 1 {
-        print_logs();
-    }
-    let next = AtomicU64::new(from);
+/// Runs the seeds and adds up their reports. Fails if nothing has happened in them.
+fn run_totals(
+    search: &SeedSearch,
+    run: impl Fn(u64) -> anyhow::Result<RunReport> + Sync,
+) -> RunTotals {
     let total = Mutex::new(RunTotals::default());
-    let run_seed = |seed| {
-        let replicas = replicas_of(seed);
-        let run = simulate(seed, usize::try_from(replicas).unwrap());
-        let mut total = total.lock().unwrap();
-        match run {
-            Ok(run) => total.add(&run),
-            Err(error) => {
-                let command = format!("make sim SEEDS=1 FROM={seed} REPLICAS={replicas}");
-                log_line(&format!("{error:#}\nreproduce with: {command}"));
-                total.failed.push(seed);
-            }
-        }
-        let done = total.runs + total.failed.len() as u64;
-        if done.is_multiple_of(PROGRESS_SEEDS) && done < seeds {
-            log_line(&format!("{done} of {seeds} seeds: {total:?}"));
-        }
-    };
-    thread::scope(|scope| {
-        for _ in 0..thread::available_parallelism().unwrap().get() {
-            scope.spawn(|| {
-                let claimed = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-                claimed
-                    .take_while(|seed| *seed < from + seeds)
-                    .for_each(run_seed);
-            });
-        }
-    });
-    let total = total.into_inner().unwrap();
-    log_line(&format!("simulation: {total:#?}"));
-    assert!(
-        total.failed.is_empty(),
-        "{} of {seeds} seeds failed",
-        total.failed.len()
-    );
+    search.run(|seed| run(seed).map(|report| total.lock().add(&report)));
+    let total = total.into_inner();
+    log_line(&format!("simulation: {total:?}"));
+    let counts = [
+        total.acknowledged,
+        total.pushed,
+        total.chunks,
+        total.compared_offsets,
+        total.faults.values().sum(),
+    ];
+    assert!(!counts.contains(&0), "too quiet: {total:?}");
     total
 }
 
-fn print_logs() {
-    static LOG_INIT: Once = Once::new();
-    LOG_INIT.call_once(|| {
-        let filter = std::env::var_os("PYRAMID_LOG").map(|text| text.into_string().unwrap());
-        logs::init(
-            filter.as_deref().unwrap_or("info,openraft=warn"),
-            LogFormat::Text,
-        )
-        .unwrap();
-    });
+/// Returns three replicas for an odd seed, and one for an even seed.
+fn one_or_three(seed: u64) -> usize {
+    if seed.is_multiple_of(2) { 1 } else { 3 }
 }
 
 /// Checks that the runs had enough of these faults and of the Writer's background work.
@@ -216,12 +155,10 @@ fn assert_coverage(total: &RunTotals, faults: &[Fault]) {
 }
 
 #[test]
-fn every_seed_upholds_all_guarantees() {
-    if env_number("REPLICAS").is_some_and(|replicas| replicas != 1) {
-        return;
-    }
-    let total = run_seeds(SEEDS, |_| 1);
-    if total.runs >= SEEDS {
+fn every_seed_upholds_all_guarantees_with_one_replica() {
+    let search = SeedSearch::ordinary(ORDINARY_SEEDS);
+    let total = run_totals(&search, |seed| simulate(seed, 1));
+    if !search.is_short() {
         assert_coverage(&total, &Fault::SINGLE_REPLICA);
         for scenario in Scenario::SINGLE_REPLICA {
             let count = total.scenarios.get(&scenario).copied().unwrap_or(0);
@@ -238,19 +175,14 @@ fn every_seed_upholds_all_guarantees() {
     }
 }
 
+/// Every fourth seed has five replicas, and the others have three.
 #[test]
 fn every_seed_upholds_all_guarantees_with_replicas() {
-    let replicas = env_number("REPLICAS");
-    if replicas == Some(1) {
-        return;
-    }
-    let by_seed = |seed: u64| if seed.is_multiple_of(4) { 5 } else { 3 };
-    let total = run_seeds(REPLICATED_SEEDS, |seed| {
-        replicas.unwrap_or_else(|| by_seed(seed))
-    });
-    if total.runs >= REPLICATED_SEEDS {
-        // A few seeds do not draw every one of so many faults.
-        let is_long = total.runs >= PROGRESS_SEEDS;
+    let search = SeedSearch::ordinary(16);
+    let replicas = |seed: u64| if seed.is_multiple_of(4) { 5 } else { 3 };
+    let total = run_totals(&search, |seed| simulate(seed, replicas(seed)));
+    if !search.is_short() {
+        let is_long = total.runs >= ALL_FAULTS_SEEDS;
         assert_coverage(
             &total,
             if is_long {
@@ -295,179 +227,131 @@ fn every_seed_upholds_all_guarantees_with_replicas() {
     }
 }
 
-/// `LOSSES` sets the number of seeds. Odd ones have three replicas.
 #[test]
 fn lost_volumes_are_recovered_to_a_prefix_of_the_log() {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("LOSSES").unwrap_or(VOLUME_LOSS_SEEDS);
-    if seeds == 1 {
-        print_logs();
-    }
-    let mut total = RunTotals::default();
-    let mut gone = 0;
-    for seed in from..from + seeds {
-        let replicas = if seed.is_multiple_of(2) { 1 } else { 3 };
-        match simulate_with(seed, replicas, Some(Scenario::LostVolume)) {
-            Ok(run) => {
-                gone += run.report.counts.unknown_not_found;
-                total.add(&run);
-            }
-            Err(error) => {
-                log_line(&format!(
-                    "{error:#}\nreproduce with: make sim LOSSES=1 FROM={seed}"
-                ));
-                total.failed.push(seed);
-            }
-        }
-    }
-    log_line(&format!(
-        "lost volumes: {gone} records were lost, {total:?}"
-    ));
-    assert_eq!(total.failed, [0_u64; 0]);
-    let is_lively = gone > 0 && total.disasters as u64 >= seeds && !total.copies.contains(&0);
-    assert!(is_lively || seeds < VOLUME_LOSS_SEEDS, "too quiet");
-    assert!(
-        total.unfinished_uploads > 0 || seeds < VOLUME_LOSS_SEEDS,
-        "too quiet"
-    );
+    let search = SeedSearch::new(6);
+    let total = run_totals(&search, |seed| {
+        simulate_with(seed, one_or_three(seed), Some(Scenario::LostVolume))
+    });
+    let is_lively = total.lost_records > 0
+        && total.disasters as u64 >= total.runs
+        && !total.copies.contains(&0)
+        && total.unfinished_uploads > 0;
+    assert!(is_lively || search.is_short(), "too quiet: {total:?}");
 }
 
-/// `FAILOVERS` sets the number of seeds.
 #[test]
 fn lagging_copies_and_earlier_times_leave_no_hole() {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("FAILOVERS").unwrap_or(FAILOVER_SEEDS);
-    if seeds == 1 {
-        print_logs();
-    }
-    let mut early_ends = 0;
-    let mut rebuilt_objects = 0;
-    for seed in from..from + seeds {
-        let stats = failover(seed).unwrap();
+    let search = SeedSearch::new(2);
+    let runs = search.run(|seed| {
+        let stats = failover(seed)?;
         log_line(&format!("failover, seed {seed}: {stats:?}"));
-        assert!(
+        ensure!(
             stats.deleted_objects > 50 && stats.records > 1_000,
             "too quiet"
         );
-        early_ends += stats.early_ends;
-        rebuilt_objects += stats.rebuilt_objects;
-    }
-    assert!(
-        early_ends.min(rebuilt_objects) > 0 || seeds < FAILOVER_SEEDS,
-        "too quiet"
-    );
+        Ok(stats)
+    });
+    let is_lively =
+        runs.iter().any(|it| it.early_ends > 0) && runs.iter().any(|it| it.rebuilt_objects > 0);
+    assert!(is_lively || search.is_short(), "too quiet");
 }
 
-/// `REGIONS` sets the number of seeds. Even ones share a bucket, and odd ones replicate it.
+/// Even seeds share a bucket, and odd ones replicate it.
 #[test]
 fn consumers_are_exact_or_halted_across_regions() {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("REGIONS").unwrap_or(REGION_SEEDS);
-    if seeds == 1 {
-        print_logs();
-    }
-    let mut missing = RegionEvent::ALL.to_vec();
-    for seed in from..from + seeds {
-        let events = regions(seed).unwrap();
+    let search = SeedSearch::new(2);
+    let runs = search.run(|seed| {
+        let events = regions(seed)?;
         log_line(&format!("regions, seed {seed}: {events:?}"));
-        missing.retain(|event| !events.contains(event));
-    }
+        Ok(events)
+    });
+    let mut missing = RegionEvent::ALL.to_vec();
+    missing.retain(|event| !runs.iter().any(|it| it.contains(event)));
     assert!(
-        missing.is_empty() || seeds < REGION_SEEDS,
+        missing.is_empty() || search.is_short(),
         "too quiet: no {missing:?}"
     );
 }
 
-/// `ROTATIONS` sets the number of seeds. Odd ones have three replicas.
 #[test]
 fn leaked_keys_open_nothing_after_rotations_under_load() {
-    let from = env_number("FROM").unwrap_or(1);
-    let mut total = RunTotals::default();
-    for seed in from..from + env_number("ROTATIONS").unwrap_or(2) {
-        let replicas = if seed.is_multiple_of(2) { 1 } else { 3 };
-        total.add(&simulate_with(seed, replicas, Some(Scenario::Rotations)).unwrap());
-    }
-    log_line(&format!("rotations: {total:?}"));
+    let total = run_totals(&SeedSearch::new(2), |seed| {
+        simulate_with(seed, one_or_three(seed), Some(Scenario::Rotations))
+    });
     assert!(
         total.protected_chunks as u64 >= 10 * total.runs,
         "too quiet: {total:?}"
     );
 }
 
-/// `STALLS` sets the number of seeds.
 #[test]
 fn stalled_consumers_and_readers_delay_nothing_else() {
-    let from = env_number("FROM").unwrap_or(1);
-    for seed in from..from + env_number("STALLS").unwrap_or(1) {
-        let stats = stalls(seed).unwrap().stats;
+    SeedSearch::new(1).run(|seed| {
+        let stats = stalls(seed)?.stats;
         log_line(&format!("stalls, seed {seed}: {stats:?}"));
         // The backlog exceeds the pusher's read-ahead by more than a connection's window.
-        assert!(stats.unshipped_bytes > 48 << 20, "too quiet");
-        assert!(
+        ensure!(stats.unshipped_bytes > 48 << 20, "too quiet");
+        ensure!(
             stats.stopped_readers >= 20 && stats.unread_bytes > 64 << 20,
             "too quiet"
         );
-        assert!(
+        ensure!(
             stats.handler_appends >= 20 && stats.probes >= 10,
             "too quiet"
         );
-    }
+        Ok(())
+    });
 }
 
-/// `HANDOVERS` sets the number of seeds. Odd ones kill a pod, and even ones stop it gracefully.
+/// Odd seeds kill a pod, and even ones stop it gracefully.
 #[test]
 fn leases_follow_health_and_load() {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("HANDOVERS").unwrap_or(2);
-    if seeds == 1 {
-        print_logs();
-    }
-    for seed in from..from + seeds {
-        let report = handovers(seed).unwrap();
+    SeedSearch::new(2).run(|seed| {
+        let report = handovers(seed)?;
         log_line(&format!(
             "handovers, seed {seed}: the longest pauses are {:.1?}",
             report.pauses
         ));
-        assert!(report.moves >= 8, "too quiet: {} moves", report.moves);
-    }
+        ensure!(report.moves >= 8, "too quiet: {} moves", report.moves);
+        Ok(())
+    });
 }
 
-/// `SPLITS` sets the number of seeds. Odd ones are Broadcast, and even ones Exclusive.
+/// Odd seeds are Broadcast, and even ones Exclusive. Any four in a row have every variant of the run.
 #[test]
 fn shards_apply_each_key_once_and_in_order() {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("SPLITS").unwrap_or(SHARD_SEEDS);
-    if seeds == 1 {
-        print_logs();
-    }
-    let mut missing = ShardEvent::ALL.to_vec();
-    for seed in from..from + seeds {
-        let events = shards(seed).unwrap().events;
+    let search = SeedSearch::new(4);
+    let runs = search.run(|seed| {
+        let events = shards(seed)?.events;
         log_line(&format!("shards, seed {seed}: {events:?}"));
+        Ok(events)
+    });
+    let mut missing = ShardEvent::ALL.to_vec();
+    for events in runs {
         missing.retain(|event| events.get(event).is_none_or(|count| *count == 0));
     }
     assert!(
-        missing.is_empty() || seeds < SHARD_SEEDS,
+        missing.is_empty() || search.is_short(),
         "too quiet: no {missing:?}"
     );
 }
 
-/// `ENDPOINTS` sets the number of seeds. Odd ones have three replicas.
+/// Odd seeds have three replicas.
 #[test]
 fn endpoint_gets_every_record_in_order_per_key() {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("ENDPOINTS").unwrap_or(2);
-    if seeds == 1 {
-        print_logs();
-    }
-    let mut repeating = 0;
-    for seed in from..from + seeds {
-        let repeats = at_least_once(seed).unwrap().repeats;
+    let search = SeedSearch::new(2);
+    let runs = search.run(|seed| {
+        let repeats = at_least_once(seed)?.repeats;
         log_line(&format!("at least once, seed {seed}: {repeats:?}"));
-        repeating += repeats.iter().filter(|(_, count)| *count > 0).count() as u64;
-    }
+        Ok(repeats.iter().filter(|(_, count)| *count > 0).count() as u64)
+    });
+    let repeating: u64 = runs.iter().sum();
     // The replay and both recoveries repeat records even if they interrupt no push.
-    assert!(repeating > 3 * seeds || seeds < 2, "too quiet");
+    assert!(
+        repeating > 3 * search.count() || search.is_short(),
+        "too quiet"
+    );
 }
 
 #[test]
@@ -481,83 +365,69 @@ fn endpoint_reaches_80_percent_of_its_shards_rate() {
     assert!(rate.idle_entries < 8, "{rate:?}");
 }
 
-/// `CONDITIONS` sets the number of seeds. Odd ones have three replicas.
+/// Odd seeds have three replicas. Any four in a row have every variant of the run.
 #[test]
 fn conditions_hold_across_failovers_and_recoveries() {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("CONDITIONS").unwrap_or(CONDITION_SEEDS);
-    if seeds == 1 {
-        print_logs();
-    }
-    let mut missing = ConditionEvent::ALL.to_vec();
-    for seed in from..from + seeds {
-        let events = conditions(seed).unwrap();
+    let search = SeedSearch::new(4);
+    let runs = search.run(|seed| {
+        let events = conditions(seed)?;
         log_line(&format!("conditions, seed {seed}: {events:?}"));
-        missing.retain(|event| !events.contains_key(event));
-    }
+        Ok(events)
+    });
+    let mut missing = ConditionEvent::ALL.to_vec();
+    missing.retain(|event| !runs.iter().any(|it| it.contains_key(event)));
     assert!(
-        missing.is_empty() || seeds < CONDITION_SEEDS,
+        missing.is_empty() || search.is_short(),
         "too quiet: no {missing:?}"
     );
 }
 
-/// `ERASURES` sets the number of seeds. Odd ones have three replicas.
+/// Odd seeds have three replicas.
 #[test]
 fn erased_records_stay_erased_and_leave_no_byte() {
-    let from = env_number("FROM").unwrap_or(1);
-    let seeds = env_number("ERASURES").unwrap_or(2);
-    if seeds == 1 {
-        print_logs();
-    }
-    for seed in from..from + seeds {
-        let stats = erasure(seed).unwrap();
+    SeedSearch::new(2).run(|seed| {
+        let stats = erasure(seed)?;
         log_line(&format!("erasure, seed {seed}: {stats:?}"));
-        assert!(
+        ensure!(
             stats.merges > 0 && stats.pages_max > 0 && stats.key_generation > 1,
             "too quiet"
         );
-        assert!(
+        ensure!(
             stats.located_reads > 0 && stats.erased_markers >= 20,
             "too quiet"
         );
-    }
-}
-
-/// Returns the seeds of the tests that simulate hours. `HOURS` sets their number, 1 by default.
-fn long_run_seeds() -> Range<u64> {
-    let from = env_number("FROM").unwrap_or(1);
-    from..from + env_number("HOURS").unwrap_or(1)
+        Ok(())
+    });
 }
 
 #[test]
 fn object_store_has_exactly_the_referenced_objects() {
-    for seed in long_run_seeds() {
-        let stats = churn(seed).unwrap();
+    SeedSearch::new(1).run(|seed| {
+        let stats = churn(seed)?;
         log_line(&format!("churn, seed {seed}: {stats:?}"));
-        assert!(
+        ensure!(
             stats.deleted_objects > 20
                 && stats.remaining_objects > 5
                 && stats.crashes > 2
                 && stats.pages > 0,
             "too quiet"
         );
-    }
+        Ok(())
+    });
 }
 
 #[test]
 fn idle_writer_only_archives_heartbeats() {
-    for seed in long_run_seeds() {
-        let calls = idle_hour(seed).unwrap();
+    SeedSearch::new(1).run(|seed| {
+        let calls = idle_hour(seed)?;
         // The Writer scans for orphans, lost snapshots and lost archive objects hourly, and reads
         // the owner file every 5 s. It lists the owner files every minute.
         // Each sweep also reads the index pages, of which each stream has at most one here.
         // A heartbeat is uploaded and read back, and then the owner file is read.
         let most = 2 * (6 + 2) + (12 + 1) * 73 + 3 * 18;
-        assert!(
-            calls <= most,
-            "seed {seed}: {calls} calls of the object store"
-        );
-    }
+        ensure!(calls <= most, "{calls} calls of the object store");
+        Ok(())
+    });
 }
 
 #[test]

@@ -69,7 +69,7 @@ fn run_script(
     script: impl AsyncFnOnce(&mut ScriptedCluster) -> ScriptResult,
 ) {
     if std::env::var_os("PYRAMID_LOG").is_some() {
-        crate::print_logs();
+        crate::search::print_logs();
     }
     let played = async {
         let network = SimNetwork::new(1, Duration::from_millis(1));
