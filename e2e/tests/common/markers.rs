@@ -217,36 +217,48 @@ impl MarkedStream {
             fetcher,
             ..read::Options::new(self.name.parse()?, start)
         };
-        let is_stale = |it: &ReadEvent| matches!(it, ReadEvent::Started { is_stale: true, .. });
-        let events = loop {
-            let reader = Reader::new(self.client.clone(), options.clone());
-            let events: Vec<ReadEvent> = reader.try_collect().await?;
-            if !events.iter().any(is_stale) {
-                break events;
-            }
-            sleep(RETRY_DELAY).await;
-        };
+        let (records, has_fetched) = read_records(&self.client, options).await?;
         let mut expected = self.log.iter().skip(usize::try_from(self.first_offset)?);
-        let mut has_fetched = false;
-        for event in events {
-            let ReadEvent::Batches(read) = event else {
-                continue;
-            };
-            has_fetched |= matches!(read.origin, BatchOrigin::Chunk);
-            for batch in &read.batches {
-                for found in batch.iter() {
-                    let (offset, record) = found?;
-                    let (_, wanted) = expected.next().context("the read has too many records")?;
-                    ensure!(
-                        record == *wanted,
-                        "offset {offset} has {record:?} instead of {wanted:?}"
-                    );
-                }
-            }
+        for (offset, record) in records {
+            let (_, wanted) = expected.next().context("the read has too many records")?;
+            ensure!(
+                record == *wanted,
+                "offset {offset} has {record:?} instead of {wanted:?}"
+            );
         }
         ensure!(expected.next().is_none(), "the read ended early");
         Ok(has_fetched)
     }
+}
+
+/// Returns the records of a read that is not stale, and whether it has fetched a chunk.
+pub(crate) async fn read_records(
+    client: &Client,
+    options: read::Options,
+) -> anyhow::Result<(Vec<(Offset, pb::Record)>, bool)> {
+    let is_stale = |it: &ReadEvent| matches!(it, ReadEvent::Started { is_stale: true, .. });
+    let events = loop {
+        let reader = Reader::new(client.clone(), options.clone());
+        let events: Vec<ReadEvent> = reader.try_collect().await?;
+        if !events.iter().any(is_stale) {
+            break events;
+        }
+        sleep(RETRY_DELAY).await;
+    };
+    let mut records = Vec::new();
+    let mut has_fetched = false;
+    for event in events {
+        let ReadEvent::Batches(read) = event else {
+            continue;
+        };
+        has_fetched |= matches!(read.origin, BatchOrigin::Chunk);
+        for batch in &read.batches {
+            for record in batch.iter() {
+                records.push(record?);
+            }
+        }
+    }
+    Ok((records, has_fetched))
 }
 
 /// Returns the markers in these bytes, and in any zstd frame that starts anywhere in them. It parses

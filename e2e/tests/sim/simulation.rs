@@ -52,6 +52,7 @@ mod scripted;
 mod shards;
 mod sim_env;
 mod stalls;
+mod webhook;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -14,7 +14,6 @@ use pyramid_protocol::ShardCount;
 use pyramid_protocol::pb::v1::{
     DeliveryMode, GetPositionRequest, Position, PutSubscription, ReplayRequest,
 };
-use pyramid_pusher::application::Target;
 use pyramid_writer::objects::settings::IndexLimits;
 use pyramid_writer::recover::Options;
 use rand::rngs::StdRng;
@@ -24,7 +23,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::endpoint::{EndpointChecker, PATH};
+use self::endpoint::EndpointChecker;
 use super::admin::{self, ORDERS, POLL_INTERVAL};
 use super::application::address;
 use super::machine::{CrashKind, SimMachine};
@@ -34,6 +33,7 @@ use super::pusher::{self, PODS_MAX, SimPusher};
 use super::reconciler::reconcile;
 use super::recovery_point::archive_end;
 use super::replicas::SimReplicaSet;
+use super::webhook;
 
 const SUBSCRIPTION: &str = "mailer";
 
@@ -192,7 +192,7 @@ impl EndpointSimulation {
         let writer = SimReplicaSet::new(machine, replicas, &network)?;
         let mut pushers = Vec::new();
         for pod in 0..PODS_MAX {
-            let mut target: Target = format!("http://{}{PATH}", address(pod)).parse()?;
+            let mut target = webhook::target(pod);
             target.limits.push_records_max = push_records_max;
             let pusher = SimPusher::new(
                 pod,
@@ -201,7 +201,7 @@ impl EndpointSimulation {
                 &writer.store,
                 rng.random(),
             );
-            pushers.push(pusher.with_target(SUBSCRIPTION, target));
+            pushers.push(pusher.with_subscriptions(vec![(target, SUBSCRIPTION.to_owned())]));
         }
         Ok(Self {
             network,
@@ -229,7 +229,7 @@ impl EndpointSimulation {
     fn start_endpoint(&mut self, pod: usize) {
         let port = self.network.listen(Host::Application(pod), &address(pod));
         self.endpoints
-            .spawn(endpoint::serve(pod, port, Arc::clone(&self.checker)));
+            .spawn(webhook::serve(pod, port, Arc::clone(&self.checker)));
     }
 
     async fn declare(&mut self, shards: u32) -> anyhow::Result<()> {

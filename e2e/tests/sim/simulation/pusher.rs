@@ -84,19 +84,10 @@ impl SimPusher {
         }
     }
 
-    /// Delivers these subscriptions instead, each to the application of the pod with its index.
-    pub(super) fn with_subscriptions(self, names: impl Iterator<Item = String>) -> Self {
-        let targets = (0..).map(address).map(Target::grpc);
+    /// Delivers these subscriptions instead, each to its application.
+    pub(super) fn with_subscriptions(self, subscriptions: Vec<(Target, String)>) -> Self {
         Self {
-            subscriptions: targets.zip(names).collect(),
-            ..self
-        }
-    }
-
-    /// Delivers this subscription instead, to this application.
-    pub(super) fn with_target(self, name: &str, target: Target) -> Self {
-        Self {
-            subscriptions: vec![(target, name.to_owned())],
+            subscriptions,
             ..self
         }
     }

@@ -9,41 +9,52 @@
 //! - The stream has every acknowledged record below the safe offsets, and all after a planned move.
 //! - The new Writer keeps archiving, and the old one is fenced by a descendant, but not by a sibling.
 //! - A lost record that has reached the bucket can be salvaged for the rest of the run.
+//! - The [`erasures`] that a bucket knows of stay in effect, and no other record is erased.
+//! - All records stay readable while the [`keys`] are rotated, and no leaked key opens a later one.
+//! - An at-least-once [`endpoint`] gets each record in order per key, under an id of its own.
 
+mod checks;
 mod consumers;
+mod endpoint;
+mod erasures;
+mod events;
 mod histories;
+mod keys;
 mod region;
 mod relay;
 mod replication;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use parking_lot::Mutex;
 use pyramid_protocol::ExitCode;
-use pyramid_protocol::pb::v1::{DeliveryMode, Position, PushState, SetDrainedRequest, Skip};
+use pyramid_protocol::pb::v1::{DeliveryMode, Position, SetDrainedRequest, Skip};
 use pyramid_runtime::Clock as _;
 use pyramid_state::State;
 use pyramid_storage::{MemoryStore, ObjectKey};
-use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport};
+use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport, UndoneChange};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::consumers::{ConsumerKind, PARKED, SimConsumer, StreamLogs};
-use self::histories::{Histories, history_of};
+use self::consumers::{ConsumerKind, PARKED, SimConsumer};
+use self::endpoint::RegionEndpoint;
+use self::erasures::{Erasures, KnownLog, Selector};
+pub(crate) use self::events::{RegionEvent, RegionEvents};
+use self::histories::Histories;
 use self::region::{APPEND_INTERVAL, Region};
 use self::relay::RELAYED;
 use self::replication::{BucketReplication, LAG_MAX};
 use super::admin::{self, CLUSTER_ID, ORDERS, POLL_INTERVAL};
+use super::leaks::LeakedKeys;
 use super::machine::{CrashKind, KeyFile, SimMachine, StoreStall};
 use super::{objects, pusher};
-
-const STREAMS: [&str; 3] = [ORDERS, RELAYED, PARKED];
 
 /// The duration of a fault or a phase of load. It exceeds an election and an archive interval.
 const PHASE_TIME: Duration = Duration::from_secs(3);
@@ -54,62 +65,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time limit for each wait, and for the whole run.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const RUN_TIMEOUT: Duration = Duration::from_secs(1_800);
-
-/// What the runs must have gone through to prove anything.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RegionEvent {
-    /// A recovery from the shared bucket has halted a live consumer, and so none of the others.
-    OnlyLiveConsumersHalted,
-    /// A recovery from the shared bucket has lost outputs of the relay.
-    LostRelayOutput,
-    /// A recovery from the shared bucket has lost the copy of a parked record.
-    LostParkedCopy,
-    /// A consumer has started at the end of a stream whose last records were then lost.
-    StartBeforeLoss,
-    /// A lagging copy has halted an archived-only consumer.
-    ArchivedConsumerHalted,
-    /// A consumer was halted in a sibling's epoch, at an offset that the stream has.
-    HaltedInSibling,
-    /// A recovery has ended before an object that had overtaken another.
-    ReorderedCopy,
-    /// A recovery was killed after its fence, and run again.
-    InterruptedRecovery,
-    /// The old Writer has acknowledged appends after a recovery had chosen its end.
-    AppendToOldWriter,
-    /// An archive object of an old Writer has arrived after the recovery, directly or as a copy.
-    LateUpload,
-    ReplicatedLateUpload,
-    /// The Writer has restarted beside the objects of a sibling with a higher epoch.
-    HigherSibling,
-    /// The copy lacked the drain when the recovery of a planned move started.
-    AwaitedDrain,
-    /// The clocks of a new Writer were behind the log time of the old one.
-    ClocksBehind,
-    /// Lost records were read from the bucket.
-    Salvage,
-}
-
-impl RegionEvent {
-    pub(crate) const ALL: [Self; 15] = [
-        Self::OnlyLiveConsumersHalted,
-        Self::LostRelayOutput,
-        Self::LostParkedCopy,
-        Self::StartBeforeLoss,
-        Self::ArchivedConsumerHalted,
-        Self::HaltedInSibling,
-        Self::ReorderedCopy,
-        Self::InterruptedRecovery,
-        Self::AppendToOldWriter,
-        Self::LateUpload,
-        Self::ReplicatedLateUpload,
-        Self::HigherSibling,
-        Self::AwaitedDrain,
-        Self::ClocksBehind,
-        Self::Salvage,
-    ];
-}
-
-pub(crate) type RegionEvents = BTreeSet<RegionEvent>;
 
 #[derive(Clone, Copy, Debug)]
 enum Incident {
@@ -143,6 +98,9 @@ struct RegionSimulation {
     replication: Option<BucketReplication>,
     consumers: Vec<SimConsumer>,
     histories: Arc<Mutex<Histories>>,
+    erasures: Arc<Mutex<Erasures>>,
+    endpoint: Arc<Mutex<RegionEndpoint>>,
+    leaked: LeakedKeys,
     events: RegionEvents,
     rng: StdRng,
 }
@@ -155,6 +113,7 @@ pub(super) async fn regions(seed: u64) -> anyhow::Result<RegionEvents> {
     let mut incidents = vec![Incident::PlannedMove];
     let mut kinds = vec![
         ConsumerKind::Live,
+        ConsumerKind::Endpoint,
         ConsumerKind::Archived,
         ConsumerKind::Relay,
         ConsumerKind::Downstream,
@@ -185,6 +144,7 @@ pub(super) async fn regions(seed: u64) -> anyhow::Result<RegionEvents> {
     }
     incidents.shuffle(&mut rng);
     let consumers: Vec<_> = kinds.into_iter().map(SimConsumer::new).collect();
+    let endpoint = Arc::new(Mutex::new(RegionEndpoint::new(rng.random())));
     let key_file = KeyFile::new(rng.random())?;
     // A Writer with a small orphan age lists the archive before each upload, so an isolated one would
     // not upload at all.
@@ -194,6 +154,7 @@ pub(super) async fn regions(seed: u64) -> anyhow::Result<RegionEvents> {
             &it,
             &key_file,
             &consumers,
+            &endpoint,
             has_small_orphan_age,
             rng.random(),
         )
@@ -204,6 +165,9 @@ pub(super) async fn regions(seed: u64) -> anyhow::Result<RegionEvents> {
         replication,
         consumers,
         histories: Arc::new(Mutex::new(Histories::new())),
+        erasures: Arc::default(),
+        endpoint,
+        leaked: LeakedKeys::default(),
         events: RegionEvents::new(),
         rng,
     };
@@ -239,7 +203,18 @@ impl RegionSimulation {
             let outlasted = Box::pin(self.outlast(*incident)).await;
             outlasted.with_context(|| format!("{incident:?} after {:?}", &incidents[..done]))?;
         }
-        self.check_consumers().await.context("in the end")
+        Box::pin(self.finish()).await.context("in the end")
+    }
+
+    async fn finish(&mut self) -> anyhow::Result<()> {
+        // Only a small orphan age ends the hold after a recovery soon enough.
+        if self.replication.is_some() {
+            Box::pin(self.remove_old_keks()).await?;
+            self.check_chunks().await?;
+        }
+        self.check_consumers().await?;
+        self.check_rotation().await?;
+        self.count_deliveries()
     }
 
     fn active(&self) -> &Region {
@@ -260,7 +235,16 @@ impl RegionSimulation {
     }
 
     fn start_producer(&mut self, region: usize) {
-        self.regions[region].start_producer(&self.histories);
+        self.regions[region].start_producer(&self.histories, &self.erasures);
+    }
+
+    /// Erases records of the active Writer, and returns as soon as that is acknowledged.
+    async fn erase(&mut self, selector: Selector) -> anyhow::Result<()> {
+        let client = self.active_mut().client();
+        let history = self.active().history;
+        let erasing = erasures::erase(&client, history, selector, &self.erasures, &mut self.rng);
+        let erased = timeout(WAIT_TIMEOUT, Box::pin(erasing)).await;
+        erased.context("an erasure")?
     }
 
     fn consumer(&self, kind: ConsumerKind) -> Option<usize> {
@@ -322,11 +306,13 @@ impl RegionSimulation {
         }
         self.expect_archiving().await?;
         self.check_consumers().await?;
+        self.check_chunks().await?;
+        self.check_rotation().await?;
         self.check_salvage().await?;
         self.end_halts().await
     }
 
-    /// Runs load and a fault, and returns at a moment at which much is not archived.
+    /// Runs load, a key rotation and a fault, and returns at a moment at which much is not archived.
     async fn approach(&mut self, incident: Incident) -> anyhow::Result<()> {
         if let Some(replication) = &self.replication {
             replication.back_up(self.active);
@@ -342,7 +328,15 @@ impl RegionSimulation {
             });
             self.declare(index, Vec::new()).await?;
         }
+        // The replicas notice a new key within seconds, so a late rotation may meet the incident.
+        let rotates_late: bool = self.rng.random();
+        if !rotates_late {
+            self.rotate_keks()?;
+        }
         self.inject_fault().await?;
+        if rotates_late {
+            self.rotate_keks()?;
+        }
         // With a shorter time, the incident meets a new leader that has not archived yet.
         let time = PHASE_TIME.mul_f64(self.rng.random_range(0.0..2.0));
         self.advance(time).await?;
@@ -484,14 +478,19 @@ impl RegionSimulation {
     async fn abandon_failover(&mut self) -> anyhow::Result<()> {
         let first = self.active;
         let second = self.other();
+        // Only the first region's own bucket has this erasure.
+        self.erase(Selector::Offsets).await?;
         self.active_mut().lose_power();
         self.replication.iter().for_each(BucketReplication::block);
         self.recover(second, self.active().history, Options::default())
             .await?;
         self.active_mut().pusher.ensure_started()?;
+        // Both histories will give the next generation of each stream's key another value.
+        self.rotate_keks()?;
         self.end_halts().await?;
         self.expect_archiving().await?;
         self.check_consumers().await.context("after the failover")?;
+        self.erase(Selector::Key).await?;
         self.active_mut().pusher.kill();
         let applied_end = end_of(&self.active().state()?, ORDERS);
         // The consumers stay in an epoch with the number that the first region takes next. This
@@ -562,8 +561,11 @@ impl RegionSimulation {
             ..Options::default()
         };
         let history = self.active().history;
-        let archived = self.archive_of(self.active, history)?.into_values().max();
-        let is_behind = self.archive_of(self.other(), history)?.into_values().max() < archived;
+        let last_index = |region| {
+            let objects = self.archive_of(region, history)?.into_values();
+            anyhow::Ok(objects.map(|indexes| *indexes.end()).max())
+        };
+        let is_behind = last_index(self.other())? < last_index(self.active)?;
         self.count(RegionEvent::AwaitedDrain, is_behind);
         let report = self.recover(self.other(), history, options).await?;
         self.replication.iter().for_each(BucketReplication::block);
@@ -646,6 +648,9 @@ impl RegionSimulation {
         options: Options,
     ) -> anyhow::Result<RecoveryReport> {
         let before = self.active().state()?;
+        let is_failover = region != self.active && parent == self.active().history;
+        let may_lag = is_failover && self.replication.is_some() && options.drain.is_none();
+        let copied = self.archive_of(region, parent)?;
         self.active = region;
         self.active_mut().replace_machines();
         let options = self.choose_history(region, parent, options).await?;
@@ -662,7 +667,24 @@ impl RegionSimulation {
             .lock()
             .add(state.epoch(), parent, safe_offsets.collect());
         self.regions[region].history = self.histories.lock().current();
+        // A copy need not apply the erasures that it lacks, nor those after its end if it warns.
+        let mut indexes = vec![0..=u64::MAX];
+        if may_lag {
+            indexes[0] = 0..=report.index.context("no log index is reported")?;
+            if !report.warnings.iter().any(UndoneChange::concerns_erasures) {
+                indexes.extend(copied.into_values());
+            }
+        }
+        self.erasures.lock().add_recovery(KnownLog {
+            history: self.regions[region].history,
+            parent,
+            indexes,
+        });
 
+        let is_rotated = state.streams().any(|it| it.key_generation() > 1);
+        self.count(RegionEvent::RecoveredRotation, is_rotated);
+        let is_finished = self.is_rotated(&state)?;
+        self.count(RegionEvent::InterruptedRotation, !is_finished);
         if self.replication.is_some() {
             self.count(RegionEvent::ReorderedCopy, !report.tail.is_empty());
         } else {
@@ -681,24 +703,25 @@ impl RegionSimulation {
         Ok(report)
     }
 
-    /// Returns the last log index of each archive object of a history in a region's bucket.
+    /// Returns the log indexes of each archive object of a history in a region's bucket.
     fn archive_of(
         &self,
         region: usize,
         history: usize,
-    ) -> anyhow::Result<BTreeMap<ObjectKey, u64>> {
+    ) -> anyhow::Result<BTreeMap<ObjectKey, RangeInclusive<u64>>> {
         let names = objects::names()?;
         let epoch = self.histories.lock().epoch(history);
         let objects = self.regions[region].writer.store.objects().into_iter();
         let archive = objects.filter_map(|(key, _)| {
             let name = names.parse_archive(&key)?;
-            (name.epoch == epoch).then_some((key, name.last))
+            (name.epoch == epoch).then_some((key, name.first..=name.last))
         });
         Ok(archive.collect())
     }
 
     /// Checks that the active Writer has three voters, and acknowledges and archives an append.
     async fn expect_archiving(&mut self) -> anyhow::Result<()> {
+        self.check_leaks()?;
         let history = self.active().history;
         let end = self.histories.lock().acknowledged_end(history);
         self.start_producer(self.active);
@@ -721,109 +744,6 @@ impl RegionSimulation {
             ensure!(Instant::now() < end, "the Writer does not archive");
             self.advance(CHECK_INTERVAL).await?;
         }
-        Ok(())
-    }
-
-    /// Stops the load, and waits until each consumer is either exact or rightly halted.
-    async fn check_consumers(&mut self) -> anyhow::Result<()> {
-        self.active_mut().stop_producer();
-        let mut logs = StreamLogs::new();
-        let end = Instant::now() + WAIT_TIMEOUT;
-        loop {
-            self.advance(CHECK_INTERVAL).await?;
-            let state = self.active().state()?;
-            for stream in STREAMS {
-                let log = logs.entry(stream).or_default();
-                let offsets = log.len() as u64..end_of(&state, stream);
-                log.extend(admin::read(&self.active().network, stream, offsets).await?);
-            }
-            let halts = self.active().halts().await?;
-            let histories = self.histories.lock();
-            histories.check(&logs[ORDERS])?;
-            let mut verdict = Ok(());
-            for consumer in &self.consumers {
-                let name = consumer.name();
-                let lost = consumer.lost_positions(&histories)?;
-                let halt = halts.iter().find(|it| it.subscription == name);
-                let may_halt = self.replication.is_some() || !consumer.is_archived_only();
-                ensure!(
-                    may_halt || (lost.is_empty() && halt.is_none()),
-                    "{name} gets only archived records, but has lost {lost:?}: {halt:?}"
-                );
-                let settled = match halt {
-                    None if lost.is_empty() => consumer.check_exact(&logs, &histories),
-                    Some(halt)
-                        if !lost.is_empty() && halt.state() == PushState::HaltedEpochChanged =>
-                    {
-                        let mut applied = consumer.database.records(consumer.stream())?.into_iter();
-                        let new = applied.find(|it| history_of(*it) == histories.current());
-                        ensure!(new.is_none(), "{name} has applied {new:?} beside {lost:?}");
-                        Ok(())
-                    }
-                    Some(_) | None => Err(anyhow!("it has lost {lost:?}, and reports {halt:?}")),
-                };
-                verdict =
-                    verdict
-                        .and(settled.with_context(|| {
-                            format!("{name} is neither exact nor rightly halted")
-                        }));
-            }
-            if verdict.is_ok() || Instant::now() >= end {
-                return verdict;
-            }
-        }
-    }
-
-    async fn check_salvage(&mut self) -> anyhow::Result<()> {
-        for history in 0..self.active().history {
-            let epoch = self.histories.lock().epoch(history);
-            let fork = self.histories.lock().fork_offset(history, ORDERS);
-            let rows = self.active_mut().salvage(epoch, fork).await?;
-            self.count(RegionEvent::Salvage, !rows.is_empty());
-            self.histories.lock().record_salvage(history, rows)?;
-        }
-        Ok(())
-    }
-
-    /// Undoes and moves the consumers that have lost a position. Only one Writer may be running.
-    async fn end_halts(&mut self) -> anyhow::Result<()> {
-        let mut moved = Vec::new();
-        for index in 0..self.consumers.len() {
-            let moves = self.consumers[index].undo(&self.histories.lock())?;
-            let Some(from) = moves.first().and_then(|it| it.at) else {
-                continue;
-            };
-            self.count_halt(index, from)?;
-            self.declare(index, moves).await?;
-            moved.push(index);
-        }
-        for index in moved {
-            self.wait_for("a consumer is moved", |run| {
-                Ok(run.consumers[index]
-                    .lost_positions(&run.histories.lock())?
-                    .is_empty())
-            })
-            .await?;
-            self.declare(index, Vec::new()).await?;
-        }
-        Ok(())
-    }
-
-    fn count_halt(&mut self, consumer: usize, at: Position) -> anyhow::Result<()> {
-        let consumer = &self.consumers[consumer];
-        let is_archived_only = consumer.is_archived_only();
-        let is_in_range = at.offset <= end_of(&self.active().state()?, consumer.stream());
-        let history = self.histories.lock().find(at);
-        let is_sibling = !self.histories.lock().is_ancestor(history);
-        self.count(RegionEvent::HaltedInSibling, is_sibling && is_in_range);
-        self.count(
-            RegionEvent::ArchivedConsumerHalted,
-            is_archived_only && !is_sibling,
-        );
-        self.count(
-            RegionEvent::OnlyLiveConsumersHalted,
-            self.replication.is_none(),
-        );
         Ok(())
     }
 }

@@ -1,43 +1,21 @@
-//! An HTTP endpoint that knows nothing of positions, and the checker of the requests that it gets.
+//! The checker of the requests to an HTTP endpoint that knows nothing of positions.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use http::Method;
 use http::request::Parts;
-use http::{Method, Request, Response};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use pyramid_e2e::history::{numbered_record, record_number};
 use pyramid_protocol::pb::v1::{Position, Record};
 use pyramid_protocol::{KeyHash, Shard, ShardCount};
-use pyramid_runtime::net::Accept;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-pub(super) const PATH: &str = "/orders";
-
-const HANDLER_TIME: Duration = Duration::from_millis(20);
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+use crate::simulation::webhook::{PATH, RETRY_AFTER, Reply, WebhookHandler, header};
 
 /// The records take turns among this many keys, which divide evenly among the shards.
 const KEYS: u32 = 16;
-
-#[derive(Clone, Copy)]
-enum Reply {
-    Status(u16),
-    RetryAfter,
-    Hang,
-    Disconnect,
-}
 
 /// A flaky endpoint has each of these in turn.
 const FAILURES: [Reply; 6] = [
@@ -68,7 +46,6 @@ pub(super) struct EndpointChecker {
     log: Vec<usize>,
     /// The offsets of the records that need a 2xx, by number.
     due: BTreeMap<usize, u64>,
-    violation: Option<anyhow::Error>,
     failures: usize,
     rng: StdRng,
     pub(super) is_flaky: bool,
@@ -95,7 +72,6 @@ impl EndpointChecker {
             events: Vec::new(),
             log: Vec::new(),
             due: BTreeMap::new(),
-            violation: None,
             failures: 0,
             rng: StdRng::seed_from_u64(seed),
             is_flaky: false,
@@ -133,12 +109,8 @@ impl EndpointChecker {
             .extend(records.filter(|(_, offset)| *offset >= from));
     }
 
-    /// Checks the requests so far and the stored offset of each shard. Returns whether those are past
-    /// all records.
-    pub(super) fn check(&mut self, stored: &[u64]) -> anyhow::Result<bool> {
-        if let Some(violation) = self.violation.take() {
-            return Err(violation);
-        }
+    /// Checks the stored offset of each shard. Returns whether those are past all records.
+    pub(super) fn check(&self, stored: &[u64]) -> anyhow::Result<bool> {
         let shards = ShardCount::new(u32::try_from(stored.len())?)?;
         let is_passed = |number: usize, offset: u64| {
             let shard = shards.shard_of(KeyHash::of(self.events[number].key.as_bytes()));
@@ -154,15 +126,15 @@ impl EndpointChecker {
     pub(super) fn has_had_every_failure(&self) -> bool {
         self.failures >= FAILURES.len()
     }
+}
 
-    /// Checks a request, and returns the number of its record.
+impl WebhookHandler for EndpointChecker {
     fn receive(&mut self, pod: usize, head: &Parts, body: &[u8]) -> anyhow::Result<usize> {
-        let header = |name: &str| head.headers.get(name).and_then(|it| it.to_str().ok());
         let number = usize::try_from(record_number(body).context("the body is not a record")?)?;
         let event = &self.events[number];
         ensure!(head.method == Method::POST && head.uri.path() == PATH);
-        ensure!(header("ce-id") == Some(event.id.as_str()));
-        ensure!(header("ce-partitionkey") == Some(event.key.as_str()));
+        ensure!(header(head, "ce-id") == Some(event.id.as_str()));
+        ensure!(header(head, "ce-partitionkey") == Some(event.key.as_str()));
         ensure!(
             event
                 .previous
@@ -194,43 +166,4 @@ impl EndpointChecker {
         self.due.remove(&number);
         Reply::Status([200, 202, 204][number % 3])
     }
-}
-
-/// Serves the endpoint of one pod.
-pub(super) async fn serve(pod: usize, port: Box<dyn Accept>, checker: Arc<Mutex<EndpointChecker>>) {
-    let mut connections = JoinSet::new();
-    while let Ok(connection) = port.accept().await {
-        let checker = Arc::clone(&checker);
-        let service = service_fn(move |request| handle(pod, request, Arc::clone(&checker)));
-        connections
-            .spawn(http1::Builder::new().serve_connection(TokioIo::new(connection), service));
-    }
-}
-
-/// Handles a request. An error closes the connection.
-async fn handle(
-    pod: usize,
-    request: Request<Incoming>,
-    checker: Arc<Mutex<EndpointChecker>>,
-) -> io::Result<Response<String>> {
-    let (head, body) = request.into_parts();
-    let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-    let received = checker.lock().receive(pod, &head, &body);
-    let number = received.map_err(|error| {
-        checker.lock().violation = Some(error.context(format!("pod {pod} got {head:?}")));
-        io::ErrorKind::InvalidData
-    })?;
-    sleep(HANDLER_TIME).await;
-    let reply = checker.lock().reply(pod, number);
-    let response = match reply {
-        Reply::Status(status) => Response::builder()
-            .status(status)
-            .header("location", "/other"),
-        Reply::RetryAfter => Response::builder()
-            .status(429_u16)
-            .header("retry-after", RETRY_AFTER.as_secs()),
-        Reply::Hang => return std::future::pending().await,
-        Reply::Disconnect => return Err(io::ErrorKind::ConnectionReset.into()),
-    };
-    response.body(String::new()).map_err(io::Error::other)
 }

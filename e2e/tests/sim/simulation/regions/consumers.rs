@@ -7,6 +7,7 @@ use anyhow::ensure;
 use pyramid_e2e::history::record_key;
 use pyramid_protocol::pb::v1::{DeliveryMode, Parking, Position, PutSubscription, Skip, StartFrom};
 
+use super::erasures::Erasures;
 use super::histories::{Histories, history_of};
 use super::relay::RELAYED;
 use crate::simulation::admin::{self, ORDERS};
@@ -21,14 +22,16 @@ pub(super) const RECORDS_PER_REJECTION: u64 = 7;
 /// The length of a skip, which reaches beyond the end of its history.
 const SKIPPED_RECORDS: u64 = 10_000;
 
-/// The record numbers of each stream of the active Writer.
+/// The record numbers of each stream of the active Writer, including those of erased records.
 pub(super) type StreamLogs = BTreeMap<&'static str, Vec<u64>>;
 
-/// All kinds but the first two get only archived records.
+/// All kinds but the first three get only archived records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConsumerKind {
     Live,
     LiveShards,
+    /// It receives the records at least once, and its database stays empty.
+    Endpoint,
     Archived,
     /// The load is so low that some of its shards are always idle.
     ArchivedShards,
@@ -79,7 +82,10 @@ impl SimConsumer {
     }
 
     pub(super) fn is_archived_only(&self) -> bool {
-        !matches!(self.kind, ConsumerKind::Live | ConsumerKind::LiveShards)
+        !matches!(
+            self.kind,
+            ConsumerKind::Live | ConsumerKind::LiveShards | ConsumerKind::Endpoint
+        )
     }
 
     /// Returns the next generation of the subscription, with these moves.
@@ -96,6 +102,11 @@ impl SimConsumer {
             ConsumerKind::LiveShards | ConsumerKind::Relay => declaration.shards = 2,
             ConsumerKind::ArchivedShards => declaration.shards = 4,
             ConsumerKind::Archived => declaration.set_mode(DeliveryMode::Exclusive),
+            ConsumerKind::Endpoint => {
+                declaration.set_mode(DeliveryMode::Exclusive);
+                declaration.at_least_once = true;
+                declaration.shards = 2;
+            }
             ConsumerKind::Latest => declaration.set_start_from(StartFrom::Latest),
             ConsumerKind::Parking => {
                 declaration.parking = Some(Parking {
@@ -166,18 +177,21 @@ impl SimConsumer {
         Ok(moves)
     }
 
-    /// Checks that the consumer has applied each of its records in `logs` once, and no other.
+    /// Checks that the consumer has applied each of its records in `logs` once, and no other. It may
+    /// lack erased ones.
     pub(super) fn check_exact(
         &self,
         logs: &StreamLogs,
         histories: &Histories,
+        erasures: &Erasures,
     ) -> anyhow::Result<()> {
         if self.kind == ConsumerKind::Relay {
-            let [inputs, outputs] = [ORDERS, RELAYED].map(|stream| {
+            let [mut inputs, outputs] = [ORDERS, RELAYED].map(|stream| {
                 let mut numbers = logs[stream].clone();
                 numbers.sort_by_key(|number| record_key(*number));
                 numbers
             });
+            inputs.retain(|number| !erasures.selects(*number) || outputs.contains(number));
             ensure!(
                 outputs == inputs,
                 "it has {outputs:?} instead of {inputs:?}"
@@ -188,6 +202,10 @@ impl SimConsumer {
         let mut expected: Vec<_> = (0..).zip(logs[self.stream()].iter().copied()).collect();
         // A recovery may lose a skip, so its records may also be applied.
         expected.retain(|row| !self.may_omit(*row, logs, histories) || rows.contains(row));
+        // Only the relay's input is erased.
+        if self.stream() == ORDERS {
+            expected.retain(|row| !erasures.selects(row.1) || rows.contains(row));
+        }
         let same = rows
             .iter()
             .zip(&expected)

@@ -1,15 +1,17 @@
-//! One region: a network with three replicas, a pusher, the applications and a producer.
+//! One region: a network with three replicas, a pusher, the applications and the clients.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use parking_lot::Mutex;
+use pyramid_client::{Client, connection};
 use pyramid_e2e::history::HistoryRecorder;
-use pyramid_e2e::readers::decode_run;
 use pyramid_protocol::pb::v1::local_client::LocalClient;
 use pyramid_protocol::pb::v1::{StatusRequest, StreamStatus};
 use pyramid_protocol::{Batch, Offset};
+use pyramid_pusher::application::Target;
+use pyramid_runtime::SeededEntropy;
 use pyramid_runtime::net::channel;
 use pyramid_state::State;
 use pyramid_storage::MemoryStore;
@@ -22,16 +24,19 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::consumers::{ConsumerKind, RECORDS_PER_REJECTION, SimConsumer};
+use super::endpoint::RegionEndpoint;
+use super::erasures::{self, Erasures, ReadRow, Selector};
 use super::histories::Histories;
-use super::relay;
+use super::{WAIT_TIMEOUT, relay};
 use crate::simulation::admin::{self, ORDERS};
-use crate::simulation::application::{ApplicationDefect, SimApplication};
+use crate::simulation::application::{ApplicationDefect, SimApplication, address};
 use crate::simulation::machine::{CrashKind, KeyFile, SimMachine, StoreStall};
 use crate::simulation::network::{Host, SimNetwork};
 use crate::simulation::plan::WriterSizes;
 use crate::simulation::pusher::{SimPusher, local_address};
 use crate::simulation::reconciler::reconcile;
 use crate::simulation::replicas::SimReplicaSet;
+use crate::simulation::webhook;
 
 const REPLICAS: usize = 3;
 const SEGMENT_BYTES: u64 = 64 << 10;
@@ -45,6 +50,18 @@ pub(super) const APPEND_INTERVAL: Duration = Duration::from_millis(700);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 const APPEND_RECORDS_MAX: u64 = 3;
 
+/// The longest pause before an erasure. Each one ends an archive round, so they are rare.
+const ERASURE_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// The background erasures draw from these. A key selects far more records than the others.
+const SELECTORS: [Selector; 5] = [
+    Selector::Key,
+    Selector::Offsets,
+    Selector::Offsets,
+    Selector::Newest,
+    Selector::Newest,
+];
+
 /// How far the clocks of a region jump before a recovery, forward or back.
 const CLOCK_JUMP_MS_MAX: i64 = 25 * 3_600_000;
 
@@ -54,13 +71,14 @@ pub(super) struct Region {
     pub(super) pusher: SimPusher,
     /// The history on the replicas' volumes.
     pub(super) history: usize,
+    /// The tasks that append and erase.
     producer: JoinSet<()>,
     /// The task that adds the other replicas after a recovery, and the voters that it wants.
     reconciler: JoinSet<anyhow::Result<usize>>,
     voters: watch::Sender<Vec<usize>>,
     /// These run all the time, because they do nothing without the pusher.
     _applications: Vec<SimApplication>,
-    _relay: JoinSet<()>,
+    _servers: JoinSet<()>,
     rng: StdRng,
 }
 
@@ -70,6 +88,7 @@ impl Region {
         store: &Arc<MemoryStore>,
         key_file: &KeyFile,
         consumers: &[SimConsumer],
+        endpoint: &Arc<Mutex<RegionEndpoint>>,
         has_small_orphan_age: bool,
         seed: u64,
     ) -> anyhow::Result<Self> {
@@ -100,15 +119,21 @@ impl Region {
         for machine in writer.iter_mut() {
             machine.set_election_timeout(ELECTION_TIMEOUT);
         }
-        let pusher = SimPusher::new(0, writer.addresses(), &network, store, rng.random())
-            .with_subscriptions(consumers.iter().map(SimConsumer::name));
 
         let recorder = Arc::new(HistoryRecorder::start());
         let mut applications = Vec::new();
-        let mut relay = JoinSet::new();
+        let mut servers = JoinSet::new();
+        let mut subscriptions = Vec::new();
         for (pod, consumer) in consumers.iter().enumerate() {
+            if consumer.kind == ConsumerKind::Endpoint {
+                let port = network.listen(Host::Application(pod), &address(pod));
+                servers.spawn(webhook::serve(pod, port, Arc::clone(endpoint)));
+                subscriptions.push((webhook::target(pod), consumer.name()));
+                continue;
+            }
+            subscriptions.push((Target::grpc(address(pod)), consumer.name()));
             if consumer.kind == ConsumerKind::Relay {
-                relay.spawn(relay::serve(&network, pod)?);
+                servers.spawn(relay::serve(&network, pod)?);
                 continue;
             }
             let mut application = SimApplication::new(&recorder, &network, rng.random())
@@ -119,6 +144,8 @@ impl Region {
             application.start_pod(pod);
             applications.push(application);
         }
+        let pusher = SimPusher::new(0, writer.addresses(), &network, store, rng.random())
+            .with_subscriptions(subscriptions);
         Ok(Self {
             network,
             writer,
@@ -128,7 +155,7 @@ impl Region {
             reconciler: JoinSet::new(),
             voters: watch::Sender::new((0..REPLICAS).collect()),
             _applications: applications,
-            _relay: relay,
+            _servers: servers,
             rng,
         })
     }
@@ -149,9 +176,26 @@ impl Region {
             .spawn(reconcile(self.network.clone(), REPLICAS, voters));
     }
 
-    /// Appends to [`ORDERS`] until the producer is stopped. It never repeats an append.
-    pub(super) fn start_producer(&mut self, histories: &Arc<Mutex<Histories>>) {
+    /// Returns a new client, which finds the leader and retries its calls.
+    pub(super) fn client(&mut self) -> Client {
+        let options = connection::Options {
+            addresses: self.writer.addresses(),
+            connect: self.network.connector(Host::Clients),
+            entropy: Arc::new(SeededEntropy::new(self.rng.random())),
+            call_timeout: WAIT_TIMEOUT,
+        };
+        Client::new(options).expect("the addresses are valid")
+    }
+
+    /// Appends to [`ORDERS`] and erases in it until the producer is stopped. It never repeats an
+    /// append.
+    pub(super) fn start_producer(
+        &mut self,
+        histories: &Arc<Mutex<Histories>>,
+        erasures: &Arc<Mutex<Erasures>>,
+    ) {
         self.stop_producer();
+        self.start_erasures(Arc::clone(erasures));
         let histories = Arc::clone(histories);
         let history = self.history;
         let mut rng = StdRng::seed_from_u64(self.rng.random());
@@ -168,6 +212,23 @@ impl Region {
                     }
                 }
                 sleep(APPEND_INTERVAL).await;
+            }
+        });
+    }
+
+    fn start_erasures(&mut self, erasures: Arc<Mutex<Erasures>>) {
+        let history = self.history;
+        let mut rng = StdRng::seed_from_u64(self.rng.random());
+        let client = self.client();
+        self.producer.spawn(async move {
+            loop {
+                sleep(ERASURE_PAUSE_MAX.mul_f64(rng.random_range(0.0..1.0))).await;
+                let selector = SELECTORS[rng.random_range(0..SELECTORS.len())];
+                let erasing = erasures::erase(&client, history, selector, &erasures, &mut rng);
+                // A drained or fenced Writer refuses it.
+                if let Err(error) = Box::pin(erasing).await {
+                    tracing::info!("an erasure failed: {error:#}");
+                }
             }
         });
     }
@@ -209,12 +270,8 @@ impl Region {
         }
     }
 
-    /// Returns the offset and the number of each record that the bucket has of an epoch, from `from` on.
-    pub(super) async fn salvage(
-        &mut self,
-        epoch: u64,
-        from: u64,
-    ) -> anyhow::Result<Vec<(u64, u64)>> {
+    /// Returns the records that the bucket has of an epoch, from `from` on.
+    pub(super) async fn salvage(&mut self, epoch: u64, from: u64) -> anyhow::Result<Vec<ReadRow>> {
         let store = Arc::clone(&self.writer.store);
         let source = self.writer[0].recovery_source(store)?;
         let opening = Salvage::open(
@@ -230,7 +287,11 @@ impl Region {
         };
         let mut rows = Vec::new();
         let visit = |batch: &Batch| {
-            decode_run(batch).map(|run| rows.extend((run.first..).zip(run.records)))
+            batch.verify()?;
+            for record in batch.iter() {
+                rows.push(erasures::decode_row(&record?)?);
+            }
+            anyhow::Ok(())
         };
         Box::pin(salvage.export(true, visit)).await?;
         Ok(rows)
