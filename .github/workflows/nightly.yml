@@ -15,8 +15,7 @@ concurrency:
 
 env:
   CARGO_TERM_COLOR: always
-  # By default, .ci/run keeps these two outside of the checkout, where the caches would miss them.
-  CARGO_TARGET_DIR: ${{ github.workspace }}/target
+  # By default, .ci/run keeps the tools outside of the checkout, where the cache would miss them.
   PYRAMID_TOOLS: ${{ github.workspace }}/.tools
 
 jobs:
@@ -59,7 +58,7 @@ jobs:
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
         with:
           shared-key: nightly
-          save-if: ${{ matrix.id == 'ci' }}
+          save-if: ${{ matrix.id == 'test' }}
           cache-on-failure: true
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         if: matrix.tools

@@ -161,7 +161,7 @@ fn pod_network(layout: &ClusterLayout, number: u8) -> serde_json::Value {
 }
 
 /// Every setting that differs from kubeadm's is listed in "Known gaps" in
-/// `docs/internals/testing.md`, because it can hide a fault.
+/// `docs/internals/guarantee-tests.md`, because it can hide a fault.
 fn kubelet_config(layout: &ClusterLayout, number: u8) -> serde_json::Value {
     let name = node_name(number);
     json!({

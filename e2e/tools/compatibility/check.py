@@ -1,7 +1,7 @@
 """Refuses changes that break an interface of a released version.
 
 Each directory beside this file is the baseline of one version, and `--freeze` writes that of the
-current one. See docs/internals/testing.md#breaking-changes.
+current one. See docs/internals/compatibility-checks.md#breaking-changes.
 """
 
 import argparse
@@ -33,7 +33,7 @@ WARNING_VERSIONS_MIN = 2
 ADVICE = """
 These changes break what a release has promised in docs/reference/compatibility.md.
 Keep the old form working, and add the new one beside it. Do not edit a baseline.
-To remove it in a later minor version, see docs/internals/testing.md#removing-something.
+To remove it in a later minor version, see docs/internals/compatibility-checks.md#removing-something.
 If a change breaks nothing, such as a looser validation rule, copy its line without the version
 into e2e/tools/compatibility/harmless.txt, below a comment that says why."""
 
