@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::LocalBoxFuture;
 use kube::Api;
 use pyramid_crds::Writer;
 use pyramid_crds::condition::{find, reasons, types};
@@ -60,7 +60,10 @@ enum Verdict {
 /// # Errors
 ///
 /// Fails if the settings or the Writer are refused.
-pub fn check<'a>(config: &'a Config, writer: Option<&'a str>) -> BoxFuture<'a, Result<(), Error>> {
+pub fn check<'a>(
+    config: &'a Config,
+    writer: Option<&'a str>,
+) -> LocalBoxFuture<'a, Result<(), Error>> {
     Box::pin(async move {
         let settings = Settings::read(&config.settings).map_err(Error::Settings)?;
         let Some(name) = writer else { return Ok(()) };
