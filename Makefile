@@ -114,16 +114,15 @@ reference: build tools $(PYTHON) ## regenerate the reference pages of the CLI, C
 
 ##@ Build
 
-# The demos leave out the cloud stores, Kubernetes and Kafka, which halves their build time. So they
-# have their own build of these crates, which is faster if it is not incremental. `make check` reuses
-# all others, because they get the features of the tests.
-DEMO_CRATES := pyramid-storage pyramid-client pyramid-writer pyramid-pusher pyramid
+# The demos leave out the cloud stores, Kubernetes, Kafka and Pyramid's test support, which halves their
+# build time. So they have their own build of these crates, which is faster if it is not incremental.
+# `make check` reuses all others, because they get the features of the tests.
+DEMO_CRATES := pyramid pyramid-client pyramid-pusher pyramid-state pyramid-storage pyramid-wal pyramid-writer
+DEMO_SELECTION := --no-default-features -p pyramid -p orders -p pyramid-test-features --features tokio/test-util
 
 demo-programs:
 	@echo "Compiling two programs: several minutes on two cores the first time. The demo then takes seconds."
-	$(CARGO) build --locked --no-default-features -p pyramid -p orders --bins \
-		-p pyramid-test-features --features pyramid-writer/testing $(SHARE_TEST_BUILD) \
-		$(DEMO_CRATES:%=--config profile.dev.package.%.incremental=false)
+	$(CARGO) build --locked --bins $(DEMO_SELECTION) $(DEMO_CRATES:%=--config profile.dev.package.%.incremental=false)
 
 # Tests start the programs of the same build, so that each crate is compiled once.
 build: ## build every program and every test, with debug checks

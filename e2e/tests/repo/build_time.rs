@@ -10,7 +10,7 @@ use crate::{RepoFile, assert_no_problems, checkout, root};
 /// The libraries of the three servers.
 const SERVERS: [&str; 3] = ["dataplane/writer/src/", "sidecar/src/", "operator/src/"];
 
-/// The starts of the paths whose functions may be `pub async fn`. None of them starts a server.
+/// The starts of the paths whose functions may be `pub async fn`. No `main.rs` of a server calls them.
 const SMALL_PARTS: [&str; 8] = [
     // These are public for tests.
     "dataplane/writer/src/log/",
@@ -57,7 +57,14 @@ fn unboxed_entry_points(files: &[RepoFile]) -> Vec<String> {
 
 #[test]
 fn entry_points_of_servers_return_boxed_futures() {
-    assert_no_problems(&unboxed_entry_points(&checkout()));
+    let files = checkout();
+    assert_no_problems(&unboxed_entry_points(&files));
+    for start in SERVERS.iter().chain(&SMALL_PARTS) {
+        assert!(
+            files.iter().any(|file| file.path.starts_with(start)),
+            "{start} does not exist"
+        );
+    }
     for (signature, count) in [
         ("pub async fn run(config: Config)", 1),
         ("pub fn run(config: Config) -> impl Future<Output = ()>", 1),
@@ -81,7 +88,10 @@ fn has_unit_tests(program: &Value, has_library: bool) -> bool {
         main.parent().unwrap()
     };
     checkout().iter().any(|file| {
-        Path::new(&file.path).starts_with(sources) && file.text().contains("#[cfg(test)]")
+        Path::new(&file.path).starts_with(sources)
+            && ["#[test]", "#[tokio::test", "#[cfg(test)]"]
+                .iter()
+                .any(|it| file.text().contains(it))
     })
 }
 

@@ -5,7 +5,7 @@ Usage: mirror.py CHECKOUT MIRROR
 
 Cargo compares modification times, and all files of a new clone are new. In the mirror, a file keeps
 its time for as long as its content stays the same, and otherwise gets the current time. Besides the
-checkout's files and its `.git`, the mirror keeps only Cargo's intermediate files in `target`.
+checkout's files, the mirror keeps only Cargo's intermediate files in `target`.
 Nothing else may build into that directory, and the caller must prevent concurrent runs.
 """
 
@@ -37,23 +37,25 @@ def walk(root, directory=Path(), skipped=frozenset()):
             yield path
 
 
-def is_file_or_link(path):
-    return path.is_symlink() or path.is_file()
+def git(directory, *arguments, stdin=b""):
+    # In a hook, these variables would select the user's repository for every command.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
+    command = ["git", "--literal-pathspecs", "-C", directory, *arguments]
+    return subprocess.check_output(command, env=environment, input=stdin)
 
 
 def list_sources(checkout):
     """Returns the files that are committed or could be."""
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    names = subprocess.run(command, cwd=checkout, check=True, stdout=subprocess.PIPE).stdout.split(b"\0")
+    names = git(checkout, "ls-files", "-z", "--cached", "--others", "--exclude-standard").split(b"\0")
     paths = (Path(os.fsdecode(name)) for name in names if name)
-    return {path for path in paths if is_file_or_link(checkout / path)}
+    return {path for path in paths if (checkout / path).is_symlink() or (checkout / path).is_file()}
 
 
-def list_repository(checkout):
-    """Returns the files of `.git`, which is itself a file in a linked work tree."""
-    git = Path(".git")
-    paths = walk(checkout, git) if (checkout / git).is_dir() else [git]
-    return {path for path in paths if is_file_or_link(checkout / path)}
+def create_repository(mirror, sources):
+    """Creates a repository without a history, because the linters ask git for the list of files."""
+    git(mirror, "init", "--quiet")
+    options = ["--force", "--intent-to-add", "--pathspec-from-file=-", "--pathspec-file-nul"]
+    git(mirror, "add", *options, stdin=b"\0".join(map(os.fsencode, sources)))
 
 
 def settings_digest(checkout, sources):
@@ -104,9 +106,8 @@ def touch_twin(mirror, path):
 
 
 def update(checkout, mirror):
-    """Updates the mirror, and returns the number of source files that were copied."""
+    """Updates the mirror, and returns the number of files that were copied."""
     sources = list_sources(checkout)
-    wanted = sources | list_repository(checkout)
     digest = settings_digest(checkout, sources)
     if (mirror / TARGET).exists() and (reason := find_reason_to_rebuild(mirror, digest)):
         print(f"compiling everything again, because {reason}")
@@ -114,15 +115,16 @@ def update(checkout, mirror):
     (mirror / TARGET).mkdir(parents=True, exist_ok=True)
     (mirror / SETTINGS_DIGEST).write_text(digest)
 
-    remove_others(mirror, wanted)
-    changed = [path for path in wanted if not is_equal(checkout / path, mirror / path)]
+    remove_others(mirror, sources)
+    changed = [path for path in sources if not is_equal(checkout / path, mirror / path)]
     for path in changed:
         (mirror / path).unlink(missing_ok=True)
         (mirror / path).parent.mkdir(parents=True, exist_ok=True)
         # This copies the mode, but not the time.
         shutil.copy(checkout / path, mirror / path, follow_symlinks=False)
         touch_twin(mirror, path)
-    return len(sources.intersection(changed))
+    create_repository(mirror, sources)
+    return len(changed)
 
 
 if __name__ == "__main__":

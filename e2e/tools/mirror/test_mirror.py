@@ -8,7 +8,8 @@ import time
 import unittest
 from pathlib import Path
 
-MIRROR_SCRIPT = Path(__file__).with_name("mirror.py")
+import mirror
+
 FILES = {
     ".gitignore": "/target\n/ignored\n",
     "Cargo.toml": '[package]\nname = "sample"\nedition = "2021"\n',
@@ -33,7 +34,7 @@ class MirrorTest(unittest.TestCase):
         """Mirrors a new clone in which a None deletes a file, a Path links it, and all have the time
         `modified`. Returns what Cargo did and what the program printed."""
         clone = Path(tempfile.mkdtemp(dir=self.root))
-        subprocess.run(["git", "init", "--quiet", clone], check=True)
+        mirror.git(clone, "init", "--quiet")
         for name, content in (FILES | (changes or {})).items():
             (clone / name).parent.mkdir(parents=True, exist_ok=True)
             if isinstance(content, Path):
@@ -41,9 +42,9 @@ class MirrorTest(unittest.TestCase):
             elif content is not None:
                 (clone / name).write_text(content)
                 os.utime(clone / name, (modified, modified))
-        subprocess.run([sys.executable, MIRROR_SCRIPT, clone, self.mirror], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([sys.executable, mirror.__file__, clone, self.mirror], check=True, stdout=subprocess.DEVNULL)
         command = [os.environ.get("CARGO", "cargo"), "build", "--offline", "--color=never", "--target-dir=target"]
-        command += ["--config=build.incremental=false"]
+        command += ["--config=build.incremental=false", '--config=build.build-dir="target"']
         cargo = subprocess.run(command, cwd=self.mirror, stderr=subprocess.PIPE, text=True)
         if cargo.returncode != 0:
             return "failed", None
@@ -85,6 +86,9 @@ class MirrorTest(unittest.TestCase):
         for path in (self.mirror / "target").rglob("*"):
             os.utime(path, (tomorrow, tomorrow))
         self.assertEqual(self.build({"word.txt": "new"}), ("compiled", "new"))
+
+    def test_git_lists_the_sources(self):
+        self.assertEqual(mirror.list_sources(self.mirror), set(map(Path, FILES)) | {Path("Cargo.lock")})
 
     def test_ignored_files_and_leftovers_are_absent(self):
         (self.mirror / "leftover").write_text("")

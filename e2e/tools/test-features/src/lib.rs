@@ -10,15 +10,19 @@ mod tests {
     use std::collections::BTreeSet;
     use std::process::Command;
 
-    /// The selection of `make demo`.
-    const DEMO: &str = "--no-default-features -p pyramid -p orders -p pyramid-test-features \
-                        --features pyramid-writer/testing,tokio/test-util";
+    /// Returns the value of a variable of the Makefile.
+    fn make_variable(name: &str) -> String {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../Makefile");
+        let makefile = std::fs::read_to_string(path).unwrap();
+        let (_, rest) = makefile.split_once(&format!("\n{name} := ")).unwrap();
+        rest.lines().next().unwrap().to_owned()
+    }
 
     /// Returns each package of a build with its features.
     fn packages(selection: &str, edges: &str) -> BTreeSet<String> {
         let output = Command::new(env!("CARGO"))
             .args(["tree", "--locked", "--prefix=none", "--format={p} {f}"])
-            .args(["--edges", edges])
+            .args(["--color=never", "--edges", edges])
             .args(selection.split(' '))
             .output()
             .unwrap();
@@ -32,19 +36,13 @@ mod tests {
     fn tests_reuse_the_dependencies_of_the_demo() {
         // Build scripts and macros have their own features, so the second pass leaves them out.
         for edges in ["normal,build", "normal,no-proc-macro"] {
-            let demo = packages(DEMO, edges);
+            let demo = packages(&make_variable("DEMO_SELECTION"), edges);
             let tests = packages("--workspace", &format!("{edges},dev"));
             let different = demo.difference(&tests);
             let names: Vec<_> = different.filter_map(|it| it.split(' ').next()).collect();
             assert_eq!(
-                names,
-                [
-                    "pyramid",
-                    "pyramid-client",
-                    "pyramid-pusher",
-                    "pyramid-storage",
-                    "pyramid-writer"
-                ],
+                names.join(" "),
+                make_variable("DEMO_CRATES"),
                 "add the features that `cargo tree --workspace --edges features --invert PACKAGE` \
                  shows for the others to e2e/tools/test-features/Cargo.toml"
             );
