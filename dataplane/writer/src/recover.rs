@@ -308,12 +308,10 @@ impl Recovery {
             self.scanner.start(RecoveryPhase::Claiming, 0);
             let History { owners, epoch, .. } = &self.history;
             // A drained Writer loses nothing by the fence. The token says nothing about any other.
-            let is_drained = self
-                .options
-                .drain
-                .is_some_and(|token| owners.is_only_owner(token.epoch));
-            let take_over = self.options.take_over || is_drained;
-            let fence = self.fencer.fence(owners, *epoch, take_over).await?;
+            let drained = self.options.drain.map(|token| token.epoch);
+            let take_over = self.options.take_over;
+            let fence = self.fencer.fence(owners, *epoch, take_over, drained);
+            let fence = fence.await?;
             self.history.is_settled = true;
             // The old Writer confirms an object only if it finds no fence after storing it, so this
             // listing has all that it will ever confirm.

@@ -206,14 +206,6 @@ impl Owners {
         leaves
     }
 
-    /// Returns whether no Writer can be running in any epoch but this one. None runs in an epoch of
-    /// which only the name is left, as of a discarded one.
-    pub(crate) fn is_only_owner(&self, epoch: u64) -> bool {
-        let mut open = self.open_epochs();
-        open.retain(|it| self.file(*it).is_some() || self.has_objects(*it));
-        open == [epoch]
-    }
-
     /// Returns the last epoch of each history that was not abandoned, in ascending order. There is at
     /// least one.
     pub(crate) fn heads(&self) -> Vec<u64> {
@@ -417,17 +409,6 @@ mod tests {
             assert_eq!(owners.heads(), [head]);
             assert_eq!(owners.unauthentic_files.is_empty(), is_named);
         }
-    }
-
-    #[test]
-    fn discarded_sibling_owns_nothing() {
-        let mut owners = bucket(&[&[0], &[0, WEST], &[0, EAST]]);
-        end(&mut owners, 0, EAST, true);
-        assert!(!owners.is_only_owner(WEST));
-        owners.with_objects.remove(&EAST);
-        assert!(!owners.is_only_owner(WEST));
-        owners.files.remove(&EAST);
-        assert!(owners.is_only_owner(WEST));
     }
 
     #[test]

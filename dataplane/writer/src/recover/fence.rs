@@ -57,6 +57,8 @@ struct Takeover<'a> {
     place: [u8; 32],
     /// How many challenges a holder must remove to keep the objects. With 0, it gets none.
     challenges_max: u32,
+    /// The epoch of a drained Writer, which gets no challenge.
+    drained: Option<u64>,
 }
 
 /// The progress of the challenges to the holder of one epoch.
@@ -71,12 +73,14 @@ struct Challenge {
 impl Fencer {
     /// Starts the epoch of a recovery, which continues `parent`. All other histories are abandoned,
     /// because two Writers in one bucket would delete the chunks that they share. A Writer that may
-    /// still be running is challenged first, unless the administrator passed `--take-over`.
+    /// still be running is challenged first, unless the administrator passed `--take-over`, or its
+    /// epoch is `drained`.
     pub(super) async fn fence(
         &self,
         owners: &Owners,
         parent: u64,
         take_over: bool,
+        drained: Option<u64>,
     ) -> Result<RecoveryFence, Error> {
         let takeover = Takeover {
             owners,
@@ -84,6 +88,7 @@ impl Fencer {
             ended: owners.open_epochs().into_iter().chain([parent]).collect(),
             place: self.generate(),
             challenges_max: if take_over { 0 } else { CHALLENGES_MAX },
+            drained,
         };
         Box::pin(self.start_epoch(&takeover)).await
     }
@@ -102,6 +107,7 @@ impl Fencer {
             ended: BTreeSet::from([parent]),
             place,
             challenges_max: 1,
+            drained: None,
         };
         Box::pin(self.start_epoch(&takeover)).await
     }
@@ -144,10 +150,12 @@ impl Fencer {
                 Ok::<_, Error>(challenge)
             });
         }
-        let mut was_running = false;
+        let mut may_be_running = false;
         // The order is fixed, so that two recoveries cannot each win one file.
         for challenge in try_join_all(challenges).await? {
-            was_running |= self.end_epoch(takeover, &own, challenge).await?;
+            let is_challenged = takeover.challenges(challenge.epoch);
+            let was_running = self.end_epoch(takeover, &own, challenge).await?;
+            may_be_running |= was_running && !is_challenged;
         }
         self.write(&own, None).await?;
         self.check(&fence).await?;
@@ -160,7 +168,7 @@ impl Fencer {
         if let Some(other) = listed.find(|it| *it != epoch && is_new(it)) {
             return Err(self.superseded_error(other));
         }
-        if (was_running && takeover.challenges_max == 0) || takeover.follows_interruption() {
+        if may_be_running || takeover.follows_interruption() {
             // The other Writer may delete objects until its last check expires.
             sleep(CHECK_TTL).await;
         }
@@ -225,7 +233,7 @@ impl Fencer {
             if file.successor.is_some_and(is_rival) {
                 return Err(self.superseded_error(epoch));
             }
-            if takeover.challenges_max == 0 {
+            if !takeover.challenges(epoch) {
                 return Ok(Some((file, version)));
             }
             // During a slow read, the holder may have been unable to respond.
@@ -306,6 +314,11 @@ impl Fencer {
 }
 
 impl Takeover<'_> {
+    /// Returns whether the holder of an epoch gets a challenge.
+    fn challenges(&self, epoch: u64) -> bool {
+        self.challenges_max > 0 && self.drained != Some(epoch)
+    }
+
     /// Returns whether an earlier recovery may have fenced a running Writer, and stopped before that
     /// Writer's last check expired. A recovery stores objects only after that wait.
     fn follows_interruption(&self) -> bool {
@@ -346,6 +359,7 @@ mod tests {
     use pyramid_storage::{ClusterId, Keks, ObjectNames};
 
     use super::*;
+    use crate::objects::ownership::claim::CHALLENGE_TIMEOUT;
     use crate::objects::store::keks::SharedKeks;
     use crate::objects::store::page_cache::PageCache;
 
@@ -371,12 +385,46 @@ mod tests {
         for take_over in [false, true] {
             let fencer = fencer(&Arc::new(MemoryStore::new()));
             let started = Instant::now();
-            let first = fencer.fence(&Owners::default(), 0, true).await.unwrap();
+            let first = fencer
+                .fence(&Owners::default(), 0, true, None)
+                .await
+                .unwrap();
             assert!(started.elapsed() < CHECK_TTL);
             // These files do not show whether a Writer was running.
             let owners = Owners::read(&fencer.chunks).await.unwrap();
-            fencer.fence(&owners, first.epoch, take_over).await.unwrap();
+            fencer
+                .fence(&owners, first.epoch, take_over, None)
+                .await
+                .unwrap();
             assert!(started.elapsed() >= CHECK_TTL);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn drain_spares_only_its_own_epoch_the_challenge() {
+        for is_drained in [true, false] {
+            let fencer = fencer(&Arc::new(MemoryStore::new()));
+            let first = fencer.fence(&Owners::default(), 0, true, None).await;
+            let running = first.unwrap().epoch;
+            let (mut file, version) = fencer.read(running).await.unwrap().unwrap();
+            let stopped = running + 1;
+            let mut sibling = OwnerFile {
+                epoch: stopped,
+                tags: Vec::new(),
+                ..file.clone()
+            };
+            sibling.sign(&fencer.chunks.name_keys());
+            assert!(fencer.write(&sibling, None).await.unwrap());
+            file.holder.running = true;
+            assert!(fencer.write(&file, Some(&version)).await.unwrap());
+
+            let owners = Owners::read(&fencer.chunks).await.unwrap();
+            assert_eq!(owners.open_epochs(), [running, stopped]);
+            let drained = Some(if is_drained { running } else { stopped });
+            let started = Instant::now();
+            let fence = fencer.fence(&owners, running, false, drained);
+            fence.await.unwrap();
+            assert_eq!(started.elapsed() < CHALLENGE_TIMEOUT, is_drained);
         }
     }
 
@@ -384,7 +432,10 @@ mod tests {
     async fn two_damaged_reads_do_not_agree() {
         let store = Arc::new(MemoryStore::new());
         let fencer = fencer(&store);
-        let fence = fencer.fence(&Owners::default(), 0, false).await.unwrap();
+        let fence = fencer
+            .fence(&Owners::default(), 0, false, None)
+            .await
+            .unwrap();
         for bit in [0, 1] {
             store.fail_next(StoreOperation::Get, Fault::FlipBit { bit });
         }
