@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use pyramid_e2e::process::log_line;
 use pyramid_telemetry::logs::{self, LogFormat};
 
+use crate::simulation::stop_real_clock;
+
 /// The default number of ordinary seeds with a single replica.
 pub(crate) const ORDINARY_SEEDS: u64 = 40;
 
@@ -39,6 +41,8 @@ impl SeedSearch {
     }
 
     fn with_minimum(default_count: u64, minimum: u64) -> Self {
+        // This restarts the program, which must not happen while it spawns threads.
+        stop_real_clock().unwrap();
         // The test harness names each thread after its test.
         let test = thread::current().name().unwrap().to_owned();
         let is_selected = std::env::args().skip(1).any(|word| test.contains(&word));

@@ -329,7 +329,7 @@ fn run_simulated<T>(seed: u64, run: impl Future<Output = anyhow::Result<T>>) -> 
 ///
 /// h2 forgets a reset stream after one second of real time, and then responds to its late frames.
 /// With a running clock, the order of events would depend on the speed of the machine.
-fn stop_real_clock() -> anyhow::Result<()> {
+pub(crate) fn stop_real_clock() -> anyhow::Result<()> {
     if std::env::var_os("FAKETIME").is_some() {
         return Ok(());
     }
