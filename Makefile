@@ -121,7 +121,7 @@ DEMO_CRATES := pyramid pyramid-client pyramid-pusher pyramid-state pyramid-stora
 DEMO_SELECTION := --no-default-features -p pyramid -p orders -p pyramid-test-features --features tokio/test-util
 
 demo-programs:
-	@echo "Compiling two programs: several minutes on two cores the first time. The demo then takes seconds."
+	@echo "Compiling two programs: about 10 minutes on two slow cores the first time. The demo then takes seconds."
 	$(CARGO) build --locked --bins $(DEMO_SELECTION) $(DEMO_CRATES:%=--config profile.dev.package.%.incremental=false)
 
 # Tests start the programs of the same build, so that each crate is compiled once.
