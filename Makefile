@@ -76,7 +76,7 @@ lint: tools docs $(PYTHON) ## before you push: run Clippy, and check compatibili
 
 # The suites that mostly wait for servers run beside those that only compute. The CLI's tests and the
 # crash tests need real time and much CPU, so they run alone.
-test: build examples generate api-tools ## before you close an issue: run every suite that needs no cluster
+test: build examples generate api-tools ## before you close an issue: run the main suites, without a cluster
 	code=0; \
 	$(REFERENCE) --check || code=1; \
 	$(MAKE) --no-print-directory rustdoc || code=1; \
