@@ -60,7 +60,7 @@ paths:
       parameters:
         - {name: from, in: query, schema: {$ref: "#/components/schemas/Position"}, description: Start at this position.}
         - {name: offset, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start at this offset.}
-        - {name: time_ms, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start at this Unix time in milliseconds. It may be at most 60 s in the future.}
+        - {name: time_ms, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start at this Unix time in milliseconds. It must lie between 2001 and 60 s from now.}
         - {name: last, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Start this many records before the end.}
         - {name: follow, in: query, schema: {type: boolean}, description: Wait for new records. It is the default for events.}
         - {name: max_records, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Stop after this many records.}

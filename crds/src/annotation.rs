@@ -12,7 +12,8 @@ pub const KAFKA: &str = "pyramid.dev/kafka";
 pub const PUSHER_REQUESTS: [&str; 3] = [SUBSCRIPTIONS, APPEND, KAFKA];
 /// Pod annotation that disables injection if it is [`FALSE`].
 pub const INJECT: &str = "pyramid.dev/inject";
-/// Pod annotation that selects when the pusher is ready: `Local`, `Connected` or `CaughtUp`.
+/// Pod annotation that selects when the pusher is ready: `Local`, `Handler`, `Connected` or
+/// `CaughtUp`.
 pub const READINESS: &str = "pyramid.dev/readiness";
 /// Pod annotation that sets the pusher's CPU request.
 pub const PUSHER_CPU_REQUEST: &str = "pyramid.dev/pusher-cpu-request";

@@ -52,9 +52,9 @@ pub const ID_MAX: i64 = (1 << 53) - 1;
     shortname = "psub",
     category = "pyramid",
     doc = "A Subscription delivers the records of one or more Streams to an application. Add its \
-           name to the pyramid.dev/subscriptions annotation of the application's Pods. The \
-           operator then injects a pusher sidecar that calls the application with the records in \
-           order.",
+           name to the pyramid.dev/subscriptions annotation of the application's Pod template. \
+           The operator then injects a pusher sidecar that calls the application with the records \
+           in order.",
     printcolumn(
         name = "Mode",
         type_ = "string",
@@ -80,10 +80,10 @@ pub const ID_MAX: i64 = (1 << 53) - 1;
         description = "The age of the oldest record that the application has not accepted yet"
     ),
     printcolumn(
-        name = "Parked",
-        type_ = "integer",
-        json_path = ".status.parkedRecords",
-        description = "The number of rejected records that have been parked"
+        name = "Delivering",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type=='Delivering')].reason",
+        description = "Delivering, Idle, or the reason why the application receives nothing"
     ),
     printcolumn(
         name = "Caught-Up",
@@ -108,10 +108,10 @@ pub const ID_MAX: i64 = (1 << 53) - 1;
         priority = 1
     ),
     printcolumn(
-        name = "Delivering",
-        type_ = "string",
-        json_path = ".status.conditions[?(@.type=='Delivering')].reason",
-        description = "The reason of the Delivering condition",
+        name = "Parked",
+        type_ = "integer",
+        json_path = ".status.parkedRecords",
+        description = "The number of rejected records that have been parked",
         priority = 1
     ),
     printcolumn(
@@ -134,6 +134,10 @@ pub const ID_MAX: i64 = (1 << 53) - 1;
         "!has(self.streams) || self.streams.size() * self.delivery.shards <= {STREAMS_MAX}"
     ))
     .message("the number of streams times delivery.shards must be at most 1024"),
+    validation = Rule::new(
+        "!has(self.target.healthPath) || self.delivery.guarantee == 'AtLeastOnce'"
+    )
+    .message("target.healthPath needs delivery.guarantee AtLeastOnce; other handlers are probed with a push"),
     validation = Rule::new(
         "self.delivery.guarantee != 'AtLeastOnce' || \
          (self.delivery.mode == 'Exclusive' && self.target.protocol == 'HTTP')"
@@ -507,6 +511,12 @@ pub struct Target {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 128), regex(pattern = "^/[A-Za-z0-9/._~-]*$"))]
     pub path: Option<String>,
+    /// With AtLeastOnce, the path on this port that is probed with GET. A status from 200 to 399
+    /// means that the endpoint works. Defaults to the httpGet probe of its container. Without
+    /// either, an open port counts as working.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 128), regex(pattern = "^/[A-Za-z0-9/._~-]*$"))]
+    pub health_path: Option<String>,
 }
 
 impl Target {
@@ -534,6 +544,7 @@ impl Default for Target {
             port: default_port(),
             protocol: Protocol::default(),
             path: None,
+            health_path: None,
         }
     }
 }

@@ -8,6 +8,7 @@
 #   NATS, ts-proto             a Go module and an npm package, which conda-forge lacks
 #   fake-gcs-server, Azurite   a Go module and an npm package, which conda-forge lacks
 #   Kafka, Debezium, kafkajs   Maven artifacts and an npm package, for benchmarks and `make kafka-test`
+#   Flyway, goose, Prisma      Maven artifacts, a Go module and npm packages, for `make databases-test`
 #   cargo-zigbuild, Zig        PyPI packages, which only cross builds need
 #
 # Each directory is named after its versions, so a new version is installed beside the old one.
@@ -22,9 +23,13 @@ CLOUDEVENTS_CONFORMANCE_COMMIT := c5bcce28fa078aeef41e5b1998a7c01270d62d35
 CLOUDEVENTS_CONFORMANCE_URL := https://github.com/cloudevents/conformance
 DEBEZIUM_VERSION := 3.7.1.Final
 FAKE_GCS_VERSION := 1.56.1
+FLYWAY_VERSION := 11.8.2
+GOOSE_VERSION := 3.30.2
 KAFKA_VERSION := 4.4.0
 KAFKAJS_VERSION := 2.2.4
 NATS_VERSION := 2.15.1
+# Later versions download their schema engine from Prisma's own server. This one has it as WebAssembly.
+PRISMA_VERSION := 6.19.3
 PROMETHEUS_MODULE_VERSION := 0.316.0
 TS_PROTO_VERSION := 2.23.11
 SYFT_VERSION := 1.44.0
@@ -44,12 +49,16 @@ COREDNS := $(PYRAMID_TOOLS)/coredns-$(call checksum,e2e/tools/coredns/*)/coredns
 KUBE_ROUTER := $(PYRAMID_TOOLS)/kube-router-$(call checksum,e2e/tools/kube-router/*)/kube-router
 PYTHON := $(PYRAMID_TOOLS)/python-$(call checksum,$(REQUIREMENTS))
 PYTHON_CLIENTS := $(PYRAMID_TOOLS)/python-clients-$(call checksum,e2e/tests/clients/requirements.txt)
+PYTHON_ORMS := $(PYRAMID_TOOLS)/python-orms-$(call checksum,e2e/tests/databases/requirements.txt)
 NODE_CLIENTS := $(PYRAMID_TOOLS)/node-clients-$(call checksum,e2e/tests/clients/package.json)
 CLOUDEVENTS_CONFORMANCE := $(PYRAMID_TOOLS)/cloudevents-conformance-$(CLOUDEVENTS_CONFORMANCE_COMMIT)
 KAFKA := $(PYRAMID_TOOLS)/kafka-$(KAFKA_VERSION)
 KAFKA_TOOLS := $(PYRAMID_TOOLS)/kafka-tools-$(KAFKA_VERSION)
 DEBEZIUM := $(PYRAMID_TOOLS)/debezium-$(DEBEZIUM_VERSION)
 KAFKAJS := $(PYRAMID_TOOLS)/kafkajs-$(KAFKAJS_VERSION)
+FLYWAY := $(PYRAMID_TOOLS)/flyway-$(FLYWAY_VERSION)
+GOOSE := $(PYRAMID_TOOLS)/goose-$(GOOSE_VERSION)/goose
+PRISMA := $(PYRAMID_TOOLS)/prisma-$(PRISMA_VERSION)
 NATS_SERVER := $(PYRAMID_TOOLS)/nats-$(NATS_VERSION)/nats-server
 PROMETHEUS := $(PYRAMID_TOOLS)/prometheus-$(PROMETHEUS_MODULE_VERSION)
 TS_PROTO := $(PYRAMID_TOOLS)/ts-proto-$(TS_PROTO_VERSION)
@@ -68,7 +77,7 @@ cross_build = PATH="$(ZIGBUILD)/bin:$$PATH" $(CARGO) zigbuild
 comma := ,
 GO_FLAGS := -trimpath -ldflags "-s -w"
 
-.PHONY: tools api-tools cluster-tools cluster-packages monitoring-tools stores-tools
+.PHONY: tools api-tools cluster-tools cluster-packages migration-tools monitoring-tools stores-tools
 
 ##@ Tools (the targets above install what they need)
 
@@ -81,6 +90,12 @@ api-tools: tools $(ETCD) $(HELM3)/installed ## also install etcd and Helm 3, for
 
 cluster-tools: cluster-packages api-tools $(COREDNS) $(KUBE_ROUTER) ## also build CoreDNS and kube-router, for the local cluster
 	$(call link,$(COREDNS) $(KUBE_ROUTER))
+
+migration-tools: $(PYTHON_ORMS) $(FLYWAY) $(GOOSE) $(PRISMA)
+	$(call link,$(GOOSE))
+	@ln -sfn $(PYTHON_ORMS) .tools/python-orms
+	@ln -sfn $(FLYWAY) .tools/flyway
+	@ln -sfn $(PRISMA) .tools/prisma
 
 monitoring-tools: api-tools $(PROMETHEUS)
 	$(call link,$(PROMETHEUS)/*)
@@ -142,6 +157,22 @@ $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM):
 		org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=$@.part
 	mv $@.part $@
 
+$(FLYWAY):
+	$(require_maven)
+	rm -rf $@.part
+	mvn --batch-mode --quiet --file e2e/tools/flyway/pom.xml -Dflyway.version=$(FLYWAY_VERSION) \
+		org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=$@.part
+	mv $@.part $@
+
+# The tags leave out the drivers of other databases.
+$(GOOSE):
+	$(require_go)
+	rm -rf $(@D) $(@D).part
+	CGO_ENABLED=0 GOBIN=$(@D).part go install $(GO_FLAGS) \
+		-tags 'no_azuresql no_clickhouse no_libsql no_mssql no_mysql no_sqlite3 no_vertica no_ydb' \
+		github.com/pressly/goose/v3/cmd/goose@v$(GOOSE_VERSION)
+	mv $(@D).part $(@D)
+
 $(FAKE_GCS):
 	$(require_go)
 	rm -rf $(@D) $(@D).part
@@ -150,7 +181,8 @@ $(FAKE_GCS):
 
 $(AZURITE): PACKAGE := azurite@$(AZURITE_VERSION)
 $(KAFKAJS): PACKAGE := kafkajs@$(KAFKAJS_VERSION)
-$(AZURITE) $(KAFKAJS):
+$(PRISMA): PACKAGE := prisma@$(PRISMA_VERSION) @prisma/adapter-pg@$(PRISMA_VERSION)
+$(AZURITE) $(KAFKAJS) $(PRISMA):
 	$(call require,npm,install Node.js from https://nodejs.org)
 	rm -rf $@.part
 	npm install --silent --no-audit --no-fund --ignore-scripts --prefix $@.part $(PACKAGE)
@@ -184,11 +216,12 @@ $(CLOUDEVENTS_CONFORMANCE):
 	git -C $@.part checkout --quiet $(CLOUDEVENTS_CONFORMANCE_COMMIT) -- format/json features
 	mv $@.part $@
 
-# The virtual environments of the Python examples, the HTTP clients and the cross compiler.
+# The virtual environments of the Python examples, the HTTP clients, the ORMs and the cross compiler.
 $(PYTHON): PIP_PACKAGES := $(REQUIREMENTS:%=--requirement %)
 $(PYTHON_CLIENTS): PIP_PACKAGES := --requirement e2e/tests/clients/requirements.txt
+$(PYTHON_ORMS): PIP_PACKAGES := --requirement e2e/tests/databases/requirements.txt
 $(ZIGBUILD): PIP_PACKAGES := cargo-zigbuild==$(ZIGBUILD_VERSION) ziglang==$(ZIG_VERSION)
-$(PYTHON) $(PYTHON_CLIENTS) $(ZIGBUILD):
+$(PYTHON) $(PYTHON_CLIENTS) $(PYTHON_ORMS) $(ZIGBUILD):
 	@python3 -m pip --version >/dev/null 2>&1 || { \
 		echo "python3 with pip is missing (on Debian: apt-get install python3-pip)" >&2; exit 1; }
 	rm -rf $@.part

@@ -8,6 +8,9 @@
 #
 # `make reference` generates docs/reference/chart.md from the comment above each value.
 
+# Ignored by this chart. A parent chart can use it in `condition: pyramid.enabled`.
+enabled: true
+
 # Labels added to all objects of the chart.
 commonLabels: {}
 
@@ -18,6 +21,9 @@ image:
   # registry.
   # "localhost" only works on nodes that have the images preloaded.
   registry: localhost
+  # The tag of all images that have no tag or digest of their own. If empty, it is the chart's
+  # appVersion.
+  tag: ""
   # The pull policy of all images.
   pullPolicy: IfNotPresent
 
@@ -28,7 +34,7 @@ imagePullSecrets: []
 writer:
   # The image for Writers that do not specify one.
   image:
-    # The tag of the Writer image. If empty, it is the chart's appVersion.
+    # The tag of the Writer image. If empty, it is image.tag.
     tag: ""
     # The digest of the Writer image. Takes precedence over the tag.
     digest: ""
@@ -49,7 +55,7 @@ writer:
 pusher:
   # The image of the injected pusher container.
   image:
-    # The tag of the pusher image. If empty, it is the chart's appVersion.
+    # The tag of the pusher image. If empty, it is image.tag.
     tag: ""
     # The digest of the pusher image. Takes precedence over the tag.
     digest: ""
@@ -72,7 +78,7 @@ pusher:
 operator:
   # The image of the operator.
   image:
-    # The tag of the operator image. If empty, it is the chart's appVersion.
+    # The tag of the operator image. If empty, it is image.tag.
     tag: ""
     # The digest of the operator image, such as "sha256:...". Takes precedence over the tag.
     digest: ""
@@ -235,7 +241,7 @@ selfTest:
   namespace: default
   # The image of the CLI, which `helm test` runs.
   image:
-    # The tag of the CLI image. If empty, it is the chart's appVersion.
+    # The tag of the CLI image. If empty, it is image.tag.
     tag: ""
     # The digest of the CLI image. Takes precedence over the tag.
     digest: ""

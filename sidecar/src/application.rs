@@ -5,6 +5,7 @@ pub(crate) mod adapter;
 pub(crate) mod cursor_request;
 mod event;
 mod grpc;
+mod health_check;
 pub(crate) mod http;
 pub(crate) mod negotiation;
 mod position_store;
@@ -29,6 +30,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
 use self::grpc::GrpcClient;
+pub use self::health_check::HealthCheck;
 use self::http::HttpClient;
 use crate::application::push_size::{RequestLimit, records_that_fit};
 
@@ -44,6 +46,8 @@ pub struct Target {
     pub address: String,
     /// The path of its HTTP handler, or `None` for gRPC.
     pub http_path: Option<String>,
+    /// The request that probes an at-least-once endpoint. Without one, an open port must do.
+    pub health_check: Option<HealthCheck>,
     /// The limits of one push.
     pub limits: PushLimits,
 }
@@ -60,6 +64,7 @@ impl Target {
         Self {
             address,
             http_path: None,
+            health_check: None,
             limits: PushLimits::default(),
         }
     }

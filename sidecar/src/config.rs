@@ -9,7 +9,7 @@ use pyramid_protocol::shard::is_subscription_name;
 use pyramid_runtime::net::is_loopback;
 use pyramid_runtime::{Entropy, SystemEntropy, duration};
 
-use crate::application::{PushLimits, Target};
+use crate::application::{HealthCheck, PushLimits, Target};
 use crate::health::Readiness;
 use crate::memory::memory_limit;
 
@@ -118,6 +118,11 @@ pub struct Args {
     #[arg(long, env = "PYRAMID_MAX_PUSH_RECORDS", value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..), help_heading = PUSH_HEADING)]
     max_push_records: Option<u32>,
+
+    /// Path on which an at-least-once endpoint is probed with GET, such as /healthz. Without it, an
+    /// open port counts as working.
+    #[arg(long, env = "PYRAMID_HEALTH_PATH", value_name = "PATH", help_heading = PUSH_HEADING)]
+    health_path: Option<String>,
 }
 
 /// The validated settings of a pusher.
@@ -201,6 +206,9 @@ pub enum Error {
          control character"
     )]
     Subscription { text: String },
+    /// The health path is invalid.
+    #[error("invalid --health-path {path:?}; expected a path such as /healthz")]
+    HealthPath { path: String },
     /// A subscription is listed twice, so two tasks would push the same streams.
     #[error("duplicate subscription {name:?}")]
     Duplicate { name: String },
@@ -223,8 +231,14 @@ impl TryFrom<Args> for Config {
         };
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
-            let subscription = parse_subscription(&text, limits)
+            let mut subscription = parse_subscription(&text, limits)
                 .ok_or_else(|| Error::Subscription { text: text.clone() })?;
+            if let Some(path) = &args.health_path {
+                let target = &mut subscription.application;
+                let check = HealthCheck::new(&target.address, path, &[])
+                    .ok_or_else(|| Error::HealthPath { path: path.clone() })?;
+                target.health_check = Some(check);
+            }
             if subscriptions
                 .iter()
                 .any(|other| other.name == subscription.name)
@@ -361,6 +375,7 @@ mod tests {
         };
         let named = [
             ("Local", Readiness::Local),
+            ("Handler", Readiness::Handler),
             ("Connected", Readiness::Connected),
             ("CaughtUp", Readiness::CaughtUp),
         ];

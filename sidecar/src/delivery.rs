@@ -8,12 +8,13 @@
 //! | --- | --- |
 //! | What the Writer has assigned | [`settings`], [`lease`] |
 //! | Records that cannot be delivered | [`halt`], [`halt_message`], [`skips`], [`parking`] |
-//! | When to try or check again | [`retry_delays`], [`position_checks`], [`application_health`] |
+//! | When to try or check again | [`retry_delays`], [`position_checks`], [`claims`], [`application_health`] |
 //! | The positions of shards | [`resolver`], [`shard_group`] |
 
 mod action;
 pub(crate) mod application_health;
 mod archive;
+mod claims;
 pub(crate) mod context;
 mod executor;
 pub(crate) mod halt;

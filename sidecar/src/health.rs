@@ -1,6 +1,8 @@
 //! The pusher's health checks. [`HealthSampler`] collects the inputs, and pure functions evaluate
 //! them.
 
+pub(crate) mod first_probe;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -30,6 +32,8 @@ const CAUGHT_UP_WINDOW: Duration = Duration::from_secs(10);
 pub enum Readiness {
     /// The application can reach the pusher.
     Local,
+    /// In addition, the handler of every subscription has passed a probe since startup.
+    Handler,
     /// In addition, every subscription is attached to the Writer.
     Connected,
     /// In addition, every stream has caught up at least once since startup.
@@ -69,9 +73,24 @@ fn check_ready(readiness: Readiness, inputs: &HealthInputs) -> ProbeResult {
     }
     match readiness {
         Readiness::Local => Ok(()),
-        Readiness::Connected => check_connected(inputs),
-        Readiness::CaughtUp => check_connected(inputs).and_then(|()| check_caught_up(inputs)),
+        Readiness::Handler => check_handlers(inputs),
+        Readiness::Connected => check_connected(inputs).and(check_handlers(inputs)),
+        Readiness::CaughtUp => check_connected(inputs)
+            .and(check_handlers(inputs))
+            .and(check_caught_up(inputs)),
     }
+}
+
+fn check_handlers(inputs: &HealthInputs) -> ProbeResult {
+    let links = &inputs.links;
+    let reasons: Vec<_> = links.iter().filter_map(|it| it.first_probe.err()).collect();
+    reasons.first().map_or(Ok(()), |reason| {
+        Err(format!(
+            "{} of {} handlers have not passed a probe: {reason}; see the pusher's log",
+            reasons.len(),
+            links.len()
+        ))
+    })
 }
 
 fn check_connected(inputs: &HealthInputs) -> ProbeResult {
@@ -220,17 +239,24 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const ALL_MODES: [Readiness; 3] = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
+    const ALL_MODES: [Readiness; 4] = [
+        Readiness::Local,
+        Readiness::Handler,
+        Readiness::Connected,
+        Readiness::CaughtUp,
+    ];
 
     const ATTACHED: AttachmentStatus = AttachmentStatus {
         detached_for: Some(Duration::ZERO),
         is_synced: true,
+        first_probe: Ok(()),
     };
 
     fn detached_link(lost_for: Option<Duration>) -> AttachmentStatus {
         AttachmentStatus {
             detached_for: lost_for,
             is_synced: false,
+            ..ATTACHED
         }
     }
 
@@ -247,41 +273,51 @@ mod tests {
         }
     }
 
-    fn ready_by_mode(inputs: &HealthInputs) -> [bool; 3] {
+    fn ready_by_mode(inputs: &HealthInputs) -> [bool; 4] {
         ALL_MODES.map(|readiness| check_ready(readiness, inputs).is_ok())
     }
 
     #[test]
     fn each_readiness_mode_is_stricter_than_the_last() {
         let table = [
-            (healthy_inputs(), [true, true, true]),
+            (healthy_inputs(), [true; 4]),
             (
                 HealthInputs {
                     serving: false,
                     ..healthy_inputs()
                 },
-                [false, false, false],
+                [false; 4],
             ),
             (
                 HealthInputs {
                     stopping: true,
                     ..healthy_inputs()
                 },
-                [false, false, false],
+                [false; 4],
             ),
             (
                 HealthInputs {
                     links: vec![ATTACHED, detached_link(None)],
                     ..healthy_inputs()
                 },
-                [true, false, false],
+                [true, true, false, false],
             ),
             (
                 HealthInputs {
                     lagging_streams: 1,
                     ..healthy_inputs()
                 },
-                [true, true, false],
+                [true, true, true, false],
+            ),
+            (
+                HealthInputs {
+                    links: vec![AttachmentStatus {
+                        first_probe: Err("it is down"),
+                        ..ATTACHED
+                    }],
+                    ..healthy_inputs()
+                },
+                [true, false, false, false],
             ),
         ];
         for (inputs, expected) in table {
@@ -331,7 +367,7 @@ mod tests {
             links: vec![ATTACHED, detached_link(None)],
             ..was
         };
-        assert_eq!(ready_by_mode(&lost), [true, false, false]);
+        assert_eq!(ready_by_mode(&lost), [true, true, false, false]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -64,7 +64,7 @@ fn retry_label(cause: RetryCause) -> &'static str {
     match cause {
         RetryCause::Push(failure) => failure.text(),
         RetryCause::NotReady => PushOutcome::NotReady.text(),
-        RetryCause::Invalid => PushOutcome::Invalid.text(),
+        RetryCause::Invalid | RetryCause::NotStored => PushOutcome::Invalid.text(),
         RetryCause::Parking => "parking",
         RetryCause::Writer => "writer",
     }

@@ -15,13 +15,16 @@ mod identity;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pyramid_client::{Client, connection};
 use pyramid_protocol::SpiffeId;
-use pyramid_protocol::bootstrap::{Bootstrap, TRUST_BUNDLE_KEY, WriterAddress, find_stream};
+use pyramid_protocol::bootstrap::{
+    Bootstrap, ContainerProbe, SubscriptionRoute, TRUST_BUNDLE_KEY, WriterAddress, find_stream,
+};
 use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
@@ -33,12 +36,15 @@ use tokio_util::sync::CancellationToken;
 use self::bootstrap::ConfigState;
 pub use self::config::{Config, Timing};
 use self::identity::CertificateManager;
-use crate::application::Target;
+use crate::application::{HealthCheck, Target};
 use crate::error::Error;
 use crate::pusher::{
     ListenAddresses, Ports, PusherParts, certificate_metrics, listen, listen_on_loopback, serve,
 };
-use crate::routes::{DeliveryRoute, Routes, Upstream};
+use crate::routes::{DeclaredHandler, DeliveryRoute, Routes, Upstream};
+
+/// The stream in the first probes of a Subscription that has only a selector.
+const PLACEHOLDER_STREAM: &str = "pyramid-probe";
 
 /// The dependencies of a pusher in a pod, which tests can replace.
 #[derive(Clone)]
@@ -174,6 +180,8 @@ fn upstream_pool(
             .filter(is_not_wildcard)
             .map(|stream| qualified_name(namespace, stream))
             .collect(),
+        pod_ip: config.pod_ip,
+        container_probes: config.container_probes.clone(),
         connect: Arc::clone(connect),
         entropy: Arc::clone(entropy),
         call_timeout: config.timing.call_timeout,
@@ -231,11 +239,15 @@ async fn update_routes(
         let certificate = tls.borrow_and_update().clone();
         let made = match (loaded, certificate) {
             (Err(reason), _) => Routes::unresolved(&upstreams.namespace, reason),
-            (Ok(_), None) => {
-                let reason = "no certificate has been issued yet".to_owned();
-                Routes::unresolved(&upstreams.namespace, reason)
+            (Ok(loaded), tls) => {
+                let routes = if let Some(tls) = tls {
+                    upstreams.routes(&loaded.bootstrap, &tls)
+                } else {
+                    let reason = "no certificate has been issued yet".to_owned();
+                    Routes::unresolved(&upstreams.namespace, reason)
+                };
+                routes.with_handlers(upstreams.handlers(&loaded.bootstrap))
             }
-            (Ok(loaded), Some(tls)) => upstreams.routes(&loaded.bootstrap, &tls),
         };
         routes.send_replace(Arc::new(made));
         tokio::select! {
@@ -252,6 +264,8 @@ struct UpstreamPool {
     subscriptions: Vec<(String, Arc<str>)>,
     /// The qualified names of the streams that the application intends to append to.
     append: Vec<String>,
+    pod_ip: IpAddr,
+    container_probes: Vec<ContainerProbe>,
     connect: Arc<dyn Connect>,
     entropy: Arc<dyn Entropy>,
     call_timeout: Duration,
@@ -274,16 +288,12 @@ impl UpstreamPool {
         let mut missing = BTreeSet::new();
         for (name, qualified_name) in &self.subscriptions {
             let key = bootstrap.subscriptions.get(name);
-            let upstream = key.and_then(|key| self.upstream(bootstrap, &key.writer));
+            let upstream = key.and_then(|key| self.upstream(bootstrap, key.writer.as_ref()?));
             let Some((key, upstream)) = key.zip(upstream) else {
                 missing.insert(format!("Subscription {qualified_name}"));
                 continue;
             };
-            let application = Target {
-                address: format!("127.0.0.1:{}", key.port),
-                http_path: key.http_path.clone(),
-                limits: key.limits,
-            };
+            let application = self.target(key);
             deliveries.insert(
                 Arc::clone(qualified_name),
                 DeliveryRoute {
@@ -311,6 +321,40 @@ impl UpstreamPool {
         }
         self.logged_missing = missing;
         Routes::for_namespace(&self.namespace, deliveries, upstreams)
+    }
+
+    /// Returns the handlers of the pod's subscriptions, as far as the configuration has them.
+    fn handlers(&self, bootstrap: &Bootstrap) -> BTreeMap<Arc<str>, DeclaredHandler> {
+        let handler = |(name, qualified): &(String, Arc<str>)| {
+            let route = bootstrap.subscriptions.get(name)?;
+            let stream = route.first_stream.as_deref().unwrap_or(PLACEHOLDER_STREAM);
+            let handler = DeclaredHandler {
+                target: self.target(route),
+                is_at_least_once: route.at_least_once,
+                stream: qualified_name(&self.namespace, stream).parse().ok()?,
+            };
+            Some((Arc::clone(qualified), handler))
+        };
+        self.subscriptions.iter().filter_map(handler).collect()
+    }
+
+    fn target(&self, route: &SubscriptionRoute) -> Target {
+        let address = format!("127.0.0.1:{}", route.port);
+        let health_check = match &route.health_path {
+            Some(path) => HealthCheck::new(&address, path, &[]),
+            None => ContainerProbe::find(&self.container_probes, route.port).and_then(|probe| {
+                // The kubelet uses this address, so the application listens on it and accepts it
+                // as a host.
+                let address = SocketAddr::new(self.pod_ip, probe.port).to_string();
+                HealthCheck::new(&address, &probe.path, &probe.headers)
+            }),
+        };
+        Target {
+            address,
+            http_path: route.http_path.clone(),
+            health_check,
+            limits: route.limits,
+        }
     }
 
     fn upstream(&self, bootstrap: &Bootstrap, writer: &str) -> Option<Arc<Upstream>> {

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, Timing};
 use crate::error::Error;
 use crate::graceful_stop::GracefulStop;
+use crate::health::first_probe::FirstProbe;
 use crate::health::{HealthSampler, Readiness};
 use crate::local;
 use crate::local::applied::PositionQueries;
@@ -334,6 +335,16 @@ pub(crate) async fn serve(
     let shares = MemoryShares::of(parts.memory_bytes);
     let budgets = shares.subscription_budgets(subscriptions.len());
     for name in subscriptions {
+        if readiness != Readiness::Local {
+            let first_probe = FirstProbe {
+                subscription: Arc::clone(&name),
+                routes: routes.clone(),
+                board: board.clone(),
+                connect: Arc::clone(&parts.connect_application),
+                timeout: timing.push_timeout,
+            };
+            watching.spawn(first_probe.run());
+        }
         let (memory, push_budget) = budgets();
         let task = SubscriptionTask {
             name,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pyramid_client::Client;
+use pyramid_protocol::StreamName;
 use pyramid_protocol::bootstrap::find_stream;
 use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_storage::Fetcher;
@@ -33,10 +34,21 @@ impl PartialEq for DeliveryRoute {
     }
 }
 
+/// What the bootstrap configuration says about a subscription's handler. It is known even if the
+/// subscription has no Writer.
+#[derive(Clone, Debug)]
+pub(crate) struct DeclaredHandler {
+    pub(crate) target: Target,
+    pub(crate) is_at_least_once: bool,
+    /// The stream that a probe names until the Writer has assigned one.
+    pub(crate) stream: StreamName,
+}
+
 /// A snapshot of all known routes.
 #[derive(Clone, Debug)]
 pub(crate) struct Routes {
     deliveries: BTreeMap<Arc<str>, DeliveryRoute>,
+    handlers: BTreeMap<Arc<str>, DeclaredHandler>,
     streams: StreamRoutes,
     /// The reason why there are no routes yet. It is one line and contains no object names.
     waiting_for: Option<String>,
@@ -61,6 +73,7 @@ impl Routes {
     ) -> Self {
         Self {
             deliveries: deliveries.into_iter().collect(),
+            handlers: BTreeMap::new(),
             streams: StreamRoutes::Single(upstream),
             waiting_for: None,
         }
@@ -74,6 +87,7 @@ impl Routes {
         };
         Self {
             deliveries: BTreeMap::new(),
+            handlers: BTreeMap::new(),
             streams,
             waiting_for: Some(waiting_for),
         }
@@ -92,9 +106,19 @@ impl Routes {
         };
         Self {
             deliveries,
+            handlers: BTreeMap::new(),
             streams,
             waiting_for: None,
         }
+    }
+
+    /// Adds the handlers, by qualified subscription name.
+    pub(crate) fn with_handlers(self, handlers: BTreeMap<Arc<str>, DeclaredHandler>) -> Self {
+        Self { handlers, ..self }
+    }
+
+    pub(crate) fn handler(&self, subscription: &str) -> Option<&DeclaredHandler> {
+        self.handlers.get(subscription)
     }
 
     /// Returns the route of a subscription, if it is known.

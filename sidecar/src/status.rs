@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::application::PushFailure;
+use crate::delivery::application_health::OUTAGE_MAX;
 use crate::status::append_health::AppendHealth;
 use crate::status::fault_log::FaultLog;
 use crate::subscribed_stream::SubscribedStream;
@@ -65,9 +66,12 @@ pub(crate) struct ParkedTotal {
 }
 
 impl PushStatus {
-    fn waits_for_position(&self) -> bool {
-        let failed = self.failed_push.as_ref();
-        failed.is_some_and(|it| it.cause == RetryCause::Writer)
+    /// Returns whether the stream is retrying because of its application. Another Pod would not help
+    /// with any other cause.
+    fn is_failed_by_application(&self) -> bool {
+        let cause = self.failed_push.as_ref().map(|it| it.cause);
+        self.state == PushState::Retrying
+            && cause.is_some_and(|it| !matches!(it, RetryCause::Parking | RetryCause::Writer))
     }
 }
 
@@ -77,6 +81,10 @@ struct Entry {
     status: PushStatus,
     /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
+    /// The start of the time in which the application has failed the stream's pushes.
+    failing_since: Option<Instant>,
+    /// Whether the Writer has been sent that the stream keeps failing.
+    is_failure_reported: bool,
     /// The start of the time in which the stream has had work, but `accepted` has not changed.
     busy_since: Option<Instant>,
     wait: WaitCause,
@@ -91,6 +99,11 @@ struct Entry {
 }
 
 impl Entry {
+    fn keeps_failing(&self) -> bool {
+        self.failing_since
+            .is_some_and(|since| since.elapsed() >= OUTAGE_MAX)
+    }
+
     /// Returns how long the current wait has kept the stream from its work.
     fn wait_duration(&self) -> Duration {
         let since = self.busy_since.and(self.busy_since.max(self.wait_since));
@@ -148,6 +161,8 @@ pub(crate) enum RetryCause {
     NotReady,
     /// The response violates the protocol, or accepts nothing.
     Invalid,
+    /// The application has accepted the push, but has not stored its position.
+    NotStored,
     /// The copy of a rejected record could not be appended, or is not archived in time.
     Parking,
     /// The Writer has not read or stored the position of an at-least-once subscription.
@@ -271,10 +286,8 @@ impl StatusBoard {
         let state = entry.status.state;
         let is_retrying = state == PushState::Retrying;
         let is_busy = is_retrying || matches!(state, PushState::Asking | PushState::Pushing);
-        if before.waits_for_position() && !entry.status.waits_for_position() {
-            // The Writer moves leases by this time, so its own outage must not count.
-            entry.retrying_since = None;
-        }
+        let is_failing = entry.status.is_failed_by_application();
+        entry.failing_since = is_failing.then(|| entry.failing_since.unwrap_or(now));
         entry.retrying_since = is_retrying.then(|| entry.retrying_since.unwrap_or(now));
         if entry.busy_since.is_none() {
             entry.longest_wait = None;
@@ -376,12 +389,19 @@ impl StatusBoard {
     /// Returns the reports for a subscription's streams that changed after `version`, and the
     /// current version.
     pub(crate) fn reports(&self, subscription: &str, version: u64) -> (Vec<pb::StreamReport>, u64) {
-        let statuses = self.0.statuses.lock();
-        let reports = statuses
-            .iter()
-            .filter(|(key, entry)| &*key.subscription == subscription && entry.version > version)
-            .map(|(key, entry)| report(key, entry, self.stalled_for(key, entry)))
-            .collect();
+        let mut statuses = self.0.statuses.lock();
+        let mut reports = Vec::new();
+        for (key, entry) in statuses.iter_mut() {
+            if &*key.subscription != subscription {
+                continue;
+            }
+            // Time alone changes this, so it has no version.
+            let keeps_failing = entry.keeps_failing();
+            let was_reported = std::mem::replace(&mut entry.is_failure_reported, keeps_failing);
+            if entry.version > version || keeps_failing != was_reported {
+                reports.push(report(key, entry, self.stalled_for(key, entry)));
+            }
+        }
         (reports, *self.0.version.borrow())
     }
 
@@ -451,6 +471,20 @@ impl StatusBoard {
     /// Returns the position that a cursor reports, if it is on the board.
     pub(crate) fn accepted(&self, key: &SubscribedStream) -> Option<Position> {
         self.0.statuses.lock().get(key)?.status.accepted
+    }
+
+    /// Returns one of the streams that are assigned to a subscription.
+    pub(crate) fn first_stream(&self, subscription: &str) -> Option<StreamName> {
+        let statuses = self.0.statuses.lock();
+        let key = statuses.keys().find(|it| &*it.subscription == subscription);
+        key.map(|it| it.cursor.stream.clone())
+    }
+
+    /// Records that the handler of a subscription has passed its first probe, or why it has not.
+    pub(crate) fn set_first_probe(&self, subscription: &str, result: FirstProbeResult) {
+        if let Some(link) = self.0.links.get(subscription) {
+            *link.first_probe.lock() = Some(result);
+        }
     }
 
     /// Returns the latest end of a stream that any worker has seen.
@@ -560,6 +594,10 @@ impl StatusBoard {
             AttachmentStatus {
                 detached_for: link.last.outage_duration(attached),
                 is_synced: attached && applied == link.received_sequence.load(Ordering::Acquire),
+                first_probe: link
+                    .first_probe
+                    .lock()
+                    .unwrap_or(Err("the application has not responded yet")),
             }
         });
         links.collect()
@@ -622,11 +660,15 @@ struct AttachmentState {
     /// The epoch in the last assignment.
     epoch: AtomicU64,
     is_at_least_once: AtomicBool,
+    first_probe: Mutex<Option<FirstProbeResult>>,
     report_requests: Notify,
     mismatches: watch::Sender<u64>,
     /// When the position of one of its streams last changed.
     progress_at: Mutex<Option<Instant>>,
 }
+
+/// Whether a handler has passed a probe since startup, or a short reason why not.
+pub(crate) type FirstProbeResult = Result<(), &'static str>;
 
 /// A snapshot of a subscription's attachment state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -635,6 +677,7 @@ pub(crate) struct AttachmentStatus {
     pub(crate) detached_for: Option<Duration>,
     /// Whether the subscription is attached and all its streams are on the board.
     pub(crate) is_synced: bool,
+    pub(crate) first_probe: FirstProbeResult,
 }
 
 /// The guard returned by [`StatusBoard::attach`].
@@ -668,6 +711,7 @@ fn report(
         state: status.state.into(),
         message: failing_record.unwrap_or(&status.message).clone(),
         record_fails: failing_record.is_some(),
+        keeps_failing: entry.keeps_failing(),
         push_records: retrying.map_or(0, |_| status.push_records),
         retrying_ms: retrying.map_or(0, millis),
         unaccepted_time_ms: status.accepted.map_or(0, |_| status.unaccepted_time_ms),
@@ -726,27 +770,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn outage_of_the_writer_is_not_added_to_that_of_the_endpoint() {
+    async fn stream_keeps_failing_after_15_s_of_its_application() {
         let subscription: Arc<str> = "s".into();
         let board = StatusBoard::new([Arc::clone(&subscription)]);
         let key = SubscribedStream::whole(&subscription, "a");
-        for (cause, expected_ms) in [
-            (RetryCause::Writer, 3_000_u64),
-            (RetryCause::Writer, 6_000),
-            (RetryCause::NotReady, 3_000),
-            (RetryCause::Push(PushFailure::Failed), 6_000),
+        for (cause, duration_ms, keeps_failing) in [
+            (RetryCause::Writer, 20_000, false),
+            (RetryCause::Parking, 20_000, false),
+            (RetryCause::NotReady, 10_000, false),
+            (RetryCause::Push(PushFailure::Failed), 4_999, false),
+            (RetryCause::NotStored, 1, true),
         ] {
             board.update(&key, |status| {
                 status.state = PushState::Retrying;
                 status.failed_push = Some(FailedPush {
                     first_offset: Offset::START,
                     cause,
-                    error: expected_ms.to_string(),
+                    error: String::new(),
                     record_fails: false,
                 });
             });
-            tokio::time::advance(Duration::from_secs(3)).await;
-            assert_eq!(board.all().remove(0).report.retrying_ms, expected_ms);
+            let (_, version) = board.reports(&subscription, 0);
+            tokio::time::advance(Duration::from_millis(duration_ms)).await;
+            let (reports, _) = board.reports(&subscription, version);
+            let reported: Vec<_> = reports.iter().map(|it| it.keeps_failing).collect();
+            assert_eq!(
+                reported,
+                vec![true; usize::from(keeps_failing)],
+                "{cause:?}"
+            );
         }
     }
 

@@ -10,3 +10,4 @@ spec:
     guarantee: AtLeastOnce
   target:
     protocol: HTTP
+    healthPath: /healthz

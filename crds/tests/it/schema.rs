@@ -211,7 +211,7 @@ fn columns_and_short_names_match_the_docs() {
     let expected = [
         r#""pwr" "pyramid": Replicas Up Leader Streams Ready Degraded Bucket-Ready Reason Recovery-Point Age"#,
         r#""pstr" "pyramid": Writer Next Bytes Ready Reason Recovery-Point Age"#,
-        r#""psub" "pyramid": Mode Streams Lag Lag-Seconds Parked Caught-Up Pushers Ready Reason Delivering Age"#,
+        r#""psub" "pyramid": Mode Streams Lag Lag-Seconds Delivering Caught-Up Pushers Ready Reason Parked Age"#,
     ];
     assert_eq!(shown, expected);
 }

@@ -3,6 +3,7 @@
 mod disruptions;
 mod pods;
 mod round_trip;
+mod subscriptions;
 mod update;
 
 use std::cell::Cell;
@@ -17,7 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, ListParams, PostParams};
 use pyramid_crds::condition::{find, reasons, types};
-use pyramid_crds::{Subscription, Writer, annotation, dry_run, writer};
+use pyramid_crds::{Writer, annotation, dry_run, writer};
 use pyramid_protocol::bootstrap::CONFIG_MAP;
 use pyramid_runtime::duration;
 use serde::Serialize;
@@ -684,38 +685,6 @@ impl InstallChecker {
         }
         if findings.is_empty() {
             let message = format!("{} in namespace {namespace}, all ready", found.len());
-            findings.push(CheckFinding::ok(CHECK_NAME, message));
-        }
-        findings
-    }
-
-    /// Checks the subscriptions of the namespace. Reports nothing if there are none.
-    async fn check_subscriptions(&self) -> Vec<CheckFinding> {
-        const CHECK_NAME: &str = "subscriptions";
-        let namespace = &self.cluster.namespace;
-        let api = Api::<Subscription>::namespaced(self.cluster.client.clone(), namespace);
-        let found = match api.list(&ListParams::default()).await {
-            Ok(found) => found.items,
-            Err(error) => return vec![self.skipped_finding(CHECK_NAME, &error)],
-        };
-        let mut findings = Vec::new();
-        for subscription in &found {
-            let conditions = subscription
-                .status
-                .as_ref()
-                .map_or(&[][..], |it| &it.conditions);
-            let ready = find(conditions, types::READY).filter(|ready| ready.status == "False");
-            let Some(ready) = ready else { continue };
-            let name = subscription.metadata.name.as_deref().unwrap_or_default();
-            let message = format!(
-                "{namespace}/{name} is not ready: {}",
-                format_condition(ready)
-            );
-            let fix = format!("kubectl describe psub {name} --namespace {namespace}");
-            findings.push(CheckFinding::failed(CHECK_NAME, message, fix));
-        }
-        if findings.is_empty() && !found.is_empty() {
-            let message = format!("{} in namespace {namespace}, none failing", found.len());
             findings.push(CheckFinding::ok(CHECK_NAME, message));
         }
         findings

@@ -410,7 +410,10 @@ pub(crate) fn known_time(time_ms: u64) -> Option<u64> {
 /// Parses an RFC 3339 time, a number of milliseconds since the Unix epoch, or a time relative to
 /// this machine's clock.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
-    parse_relative_time(text, SystemClock.wall_ms()).map_or_else(|| parse_absolute_time(text), Ok)
+    let time_ms = parse_relative_time(text, SystemClock.wall_ms())
+        .map_or_else(|| parse_absolute_time(text), Ok)?;
+    past_time::check_range(time_ms).map_err(|error| error.to_string())?;
+    Ok(time_ms)
 }
 
 /// Parses a time in the past, such as `15m`, `1h30m` or `2d`, or one in the future, such as `+15m`.
@@ -429,7 +432,6 @@ fn parse_absolute_time(text: &str) -> Result<u64, String> {
         if (1..100_000).contains(&time_ms) {
             return Err(format!("an age needs a unit, such as {text}m or {text}s"));
         }
-        past_time::check_unit(time_ms).map_err(|error| error.to_string())?;
         return Ok(time_ms);
     }
     parse_rfc3339(text).ok_or_else(|| {
@@ -504,8 +506,7 @@ mod tests {
     fn times_round_trip() {
         // The expected values are from `date -u -d @seconds`.
         let cases = [
-            (0, "1970-01-01T00:00:00.000Z"),
-            (951_782_400_000, "2000-02-29T00:00:00.000Z"),
+            (978_307_200_000, "2001-01-01T00:00:00.000Z"),
             (1_709_251_199_999, "2024-02-29T23:59:59.999Z"),
             (1_764_000_000_000, "2025-11-24T16:00:00.000Z"),
             (4_107_542_400_000, "2100-03-01T00:00:00.000Z"),
@@ -585,6 +586,11 @@ mod tests {
             "2026-11-24T12:00:00.Z",
             "2026-11-24T12:00:00+1:00",
             "1969-12-31T23:59:59Z",
+            "2000-12-31T23:59:59Z",
+            "9999w",
+            "0",
+            "20270104",
+            "202701041830",
             "-1",
             "1764000000",
             "1764000000000000",

@@ -20,7 +20,7 @@ use pyramid_protocol::pb::v1 as pb;
 use serde::Serialize;
 
 use self::probe::{CheckResult, Failure, Probe, Verdict};
-use self::rules::{RULES, Rule};
+use self::rules::{RULES, Rule, SURVIVAL};
 use self::setup::Setup;
 use crate::exit::{EXIT_INCOMPLETE, EXIT_PROBLEMS, ProblemsError};
 use crate::output::{Output, ignore_closed, pluralize, print_notice};
@@ -136,6 +136,17 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
             ),
             Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => {
                 (RuleState::Failed, detail)
+            }
+            Err(Failure::Died(error)) => {
+                let report = RuleReport {
+                    check: SURVIVAL.name,
+                    state: RuleState::Failed,
+                    message: format!("an instance has died, noticed at {:?}: {error}", rule.name),
+                    fix: Some(SURVIVAL.fix),
+                };
+                ignore_closed(output.print_all(report.lines(), [&report]))?;
+                reports.push(report);
+                break;
             }
             Err(Failure::Fatal(error)) => {
                 let stopped = format!("the test stopped at {:?}", rule.name);

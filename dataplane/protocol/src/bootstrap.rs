@@ -1,8 +1,9 @@
 //! [`Bootstrap`]: the configuration that the operator publishes for the pushers of a namespace, in
 //! the ConfigMap `pyramid-bootstrap`.
 //!
-//! It contains only what a pusher needs to reach a Writer: the addresses of the issuer and the
-//! Writers, and which Writer serves which stream or subscription. The Writer provides the rest.
+//! It contains only what a pusher needs to reach a Writer and to probe its application: the
+//! addresses of the issuer and the Writers, and which Writer serves which stream or subscription.
+//! The Writer provides the rest.
 
 use std::collections::BTreeMap;
 
@@ -71,20 +72,62 @@ pub struct WriterAddress {
     pub object_store_http: bool,
 }
 
-/// The routing information that a pusher needs to attach to a subscription.
+/// What a pusher needs to attach to a subscription, and to probe its handler without a Writer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SubscriptionRoute {
-    /// The subscription's Writer, as a key of [`Bootstrap::writers`].
-    pub writer: String,
+    /// The subscription's Writer, as a key of [`Bootstrap::writers`]. It has none while its streams
+    /// are missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer: Option<String>,
     /// The port on which the application receives pushes.
     pub port: u16,
     /// The path of the application's HTTP handler, or `None` for gRPC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_path: Option<String>,
+    /// Whether the handler is an endpoint for at-least-once delivery.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub at_least_once: bool,
+    /// The path on which that endpoint is probed, or `None` for a [`ContainerProbe`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health_path: Option<String>,
+    /// The first stream that the subscription lists, which a probe names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_stream: Option<String>,
     /// The limits of one push.
     #[serde(flatten)]
     pub limits: PushLimits,
+}
+
+/// The `httpGet` probe of a container. The webhook passes a JSON list of them to the pusher, because
+/// the port of a Subscription can change after the Pod was admitted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ContainerProbe {
+    /// The ports that the container declares. `None` stands for all, in the Pod's only container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_ports: Option<Vec<u16>>,
+    /// The port of the probe.
+    pub port: u16,
+    /// The path and query, with a leading slash.
+    pub path: String,
+    /// The names and values of the request's headers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub headers: Vec<(String, String)>,
+}
+
+impl ContainerProbe {
+    /// Returns the probe of the container that listens on `port`, if that is known.
+    #[must_use]
+    pub fn find(probes: &[Self], port: u16) -> Option<&Self> {
+        let has_port = |it: &&Self| {
+            it.container_ports
+                .as_ref()
+                .is_none_or(|ports| ports.contains(&port))
+        };
+        let on_port = probes.iter().find(|it| it.port == port);
+        on_port.or_else(|| probes.iter().find(has_port))
+    }
 }
 
 /// The limits that an application sets for one push. A push has at least one record regardless.
@@ -139,9 +182,12 @@ mod tests {
             object_store_http: false,
         };
         let place = SubscriptionRoute {
-            writer: "pyramid-system/default".into(),
+            writer: Some("pyramid-system/default".into()),
             port: 50051,
             http_path: Some("/push".into()),
+            at_least_once: true,
+            health_path: Some("/healthz".into()),
+            first_stream: Some("shop/orders".into()),
             limits: PushLimits {
                 push_records_max: Some(1),
                 push_bytes_max: None,
@@ -184,6 +230,20 @@ mod tests {
         ] {
             assert_eq!(bootstrap.writer_of(stream), writer, "{stream}");
         }
+    }
+
+    #[test]
+    fn probe_belongs_to_the_container_with_the_port() {
+        let probe = |port, container_ports| ContainerProbe {
+            container_ports,
+            port,
+            ..ContainerProbe::default()
+        };
+        let several = [probe(1, Some(vec![2, 3])), probe(3, Some(Vec::new()))];
+        let found = [1, 2, 3, 4].map(|port| Some(ContainerProbe::find(&several, port)?.port));
+        assert_eq!(found, [Some(1), Some(1), Some(3), None]);
+        let only = [probe(1, None)];
+        assert_eq!(ContainerProbe::find(&only, 4), only.first());
     }
 
     #[test]

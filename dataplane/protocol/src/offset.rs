@@ -49,6 +49,9 @@ impl fmt::Display for Offset {
 pub struct StreamId(u64);
 
 impl StreamId {
+    /// The lowest id.
+    pub const MIN: Self = Self(1);
+
     /// Returns `None` unless `id` is between 1 and 2^53 - 1.
     #[must_use]
     pub fn new(id: u64) -> Option<Self> {

@@ -11,6 +11,9 @@ use crate::duration;
 /// by at least 15 minutes.
 pub const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
+/// The start of 2001. No log is older, so an earlier time is some other number, such as a date.
+const EARLIEST_MS: u64 = 978_307_200_000;
+
 /// The range of current Unix timestamps in seconds. As milliseconds, they would be dates in 1970.
 const UNIX_SECONDS_RANGE: RangeInclusive<u64> = 1_000_000_000..=9_999_999_999;
 
@@ -24,6 +27,9 @@ pub enum Error {
     /// This timestamp is in seconds.
     #[error("the timestamp looks like seconds, but milliseconds are expected; use {0}000")]
     Seconds(u64),
+    /// The time is before 2001.
+    #[error("the time is before 2001; a number means milliseconds since the Unix epoch")]
+    TooEarly,
     /// The timestamp is in a finer unit than milliseconds.
     #[error("the timestamp looks like microseconds or nanoseconds; use milliseconds")]
     FinerUnit,
@@ -44,7 +50,7 @@ pub enum Error {
 ///
 /// See [`Error`](enum@Error).
 pub fn check(time_ms: u64, wall_ms: u64, log_ms: u64) -> Result<(), Error> {
-    check_unit(time_ms)?;
+    check_range(time_ms)?;
     let ahead_ms = time_ms.saturating_sub(wall_ms.max(log_ms));
     if ahead_ms > CLOCK_SKEW_MS_MAX {
         return Err(Error::Future(Duration::from_millis(
@@ -58,10 +64,12 @@ pub fn check(time_ms: u64, wall_ms: u64, log_ms: u64) -> Result<(), Error> {
 ///
 /// # Errors
 ///
-/// Returns [`Error::Seconds`] or [`Error::FinerUnit`].
-pub fn check_unit(time_ms: u64) -> Result<(), Error> {
+/// Returns [`Error::Seconds`], [`Error::TooEarly`] or [`Error::FinerUnit`].
+pub fn check_range(time_ms: u64) -> Result<(), Error> {
     if UNIX_SECONDS_RANGE.contains(&time_ms) {
         Err(Error::Seconds(time_ms))
+    } else if time_ms < EARLIEST_MS {
+        Err(Error::TooEarly)
     } else if time_ms >= UNIX_MICROS_MIN {
         Err(Error::FinerUnit)
     } else {
@@ -90,14 +98,17 @@ mod tests {
     }
 
     #[test]
-    fn other_units_are_refused() {
+    fn times_before_2001_and_other_units_are_refused() {
         let (first, last) = UNIX_SECONDS_RANGE.into_inner();
         for (time_ms, expected) in [
-            (0, Ok(())),
-            (first - 1, Ok(())),
+            (0, Err(Error::TooEarly)),
+            (20_270_104, Err(Error::TooEarly)),
+            (first - 1, Err(Error::TooEarly)),
             (first, Err(Error::Seconds(first))),
             (last, Err(Error::Seconds(last))),
-            (last + 1, Ok(())),
+            (last + 1, Err(Error::TooEarly)),
+            (EARLIEST_MS - 1, Err(Error::TooEarly)),
+            (EARLIEST_MS, Ok(())),
             (UNIX_MICROS_MIN - 1, Ok(())),
             (UNIX_MICROS_MIN, Err(Error::FinerUnit)),
         ] {

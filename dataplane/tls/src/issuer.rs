@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::pb::v1::issuer_client::IssuerClient;
-use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Refusal};
+use pyramid_protocol::pb::v1::{IssueRequest, IssueResponse, Reason, Refusal};
 use pyramid_protocol::{ParseSpiffeIdError, SpiffeId};
 use pyramid_runtime::Clock;
 use pyramid_runtime::net::{self, Connect};
 use tokio::time::timeout;
+use tonic::Status;
 
 use crate::bundle;
 use crate::connect::connect_without_identity;
@@ -47,6 +48,14 @@ pub enum Error {
         /// The issuer's response.
         refusal: Box<Refusal>,
     },
+    /// The connection failed or broke, and the request can be retried.
+    #[error("cannot reach the issuer at {address}: {cause}")]
+    Unreachable {
+        /// The address of the issuer.
+        address: String,
+        /// The error of the lookup or the connection.
+        cause: String,
+    },
     /// The request timed out and can be retried.
     #[error("the issuer at {address} did not respond in time")]
     Timeout {
@@ -74,6 +83,15 @@ pub enum Error {
 }
 
 impl Error {
+    fn from_status(address: String, status: &Status) -> Self {
+        let refusal = Box::new(Refusal::from_status(status));
+        if Refusal::from_trailer(status).is_none() && refusal.reason() == Reason::Unavailable {
+            let cause = status.message().to_owned();
+            return Self::Unreachable { address, cause };
+        }
+        Self::Refused { address, refusal }
+    }
+
     /// Returns the retry delay that the issuer advised, or zero.
     #[must_use]
     pub fn retry_after(&self) -> Duration {
@@ -121,11 +139,26 @@ impl Issuer {
         let mut client = IssuerClient::new(channel);
         match timeout(ISSUE_TIMEOUT, client.issue(IssueRequest { token, csr_pem })).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => {
-                let refusal = Box::new(Refusal::from_status(&status));
-                Err(Error::Refused { address, refusal })
-            }
+            Ok(Err(status)) => Err(Error::from_status(address, &status)),
             Err(_elapsed) => Err(Error::Timeout { address }),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_response_is_a_refusal() {
+        let text = |status: &Status| Error::from_status("a:1".to_owned(), status).to_string();
+        assert_eq!(
+            text(&Status::unavailable("no such host")),
+            "cannot reach the issuer at a:1: no such host"
+        );
+        assert_eq!(
+            text(&Refusal::new(Reason::Unavailable, "not ready").into_status()),
+            "the issuer at a:1 refused the request: not ready"
+        );
     }
 }

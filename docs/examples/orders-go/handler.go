@@ -43,6 +43,9 @@ func (h *handler) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushRespo
 	if rejected != nil {
 		return &pb.PushResponse{Result: &pb.PushResponse_Rejected{Rejected: rejected}}, nil
 	}
+	if err := finish(ctx, tx); err != nil {
+		return nil, fmt.Errorf("finish push: %w", err)
+	}
 	if err := tx.Commit(ctx); err != nil {
 		return nil, fmt.Errorf("commit: %w", err)
 	}

@@ -34,6 +34,12 @@ func advance(ctx context.Context, tx pgx.Tx, push *pb.PushRequest) (bool, *pb.Po
 	return matched, stored, err
 }
 
+// finish declares that all records are applied. Without it, the database refuses the commit.
+func finish(ctx context.Context, tx pgx.Tx) error {
+	_, err := tx.Exec(ctx, "SELECT pyramid_finish()")
+	return err
+}
+
 func formatPosition(position *pb.Position) *string {
 	if position == nil {
 		return nil

@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-from positions import advance
+from positions import advance, finish
 from pyramid.v1.push_pb2 import Accepted, PushResponse, Rejected, WrongOffset
 from pyramid.v1.push_pb2_grpc import ConsumerServicer
 
@@ -32,6 +32,7 @@ class Handler(ConsumerServicer):
                 if not matched:
                     return PushResponse(wrong_offset=WrongOffset(stored=stored))
                 await insert_orders(connection, push)
+                await finish(connection)
         except InvalidOrder as error:
             # The exception has rolled back the transaction, including the positions.
             return PushResponse(rejected=Rejected(offset=error.offset, reason=str(error)))

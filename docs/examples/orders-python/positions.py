@@ -21,6 +21,11 @@ async def advance(connection, push):
     return matched, None if stored is None else parse_position(stored)
 
 
+async def finish(connection):
+    """Declares that all records are applied. Without it, the database refuses the commit."""
+    await connection.execute("SELECT pyramid_finish()")
+
+
 def format_position(position):
     return f"{position.stream_id}:{position.epoch}:{position.offset}"
 

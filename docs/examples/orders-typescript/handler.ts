@@ -2,7 +2,7 @@
 
 import type { Pool, PoolClient } from "pg";
 
-import { advance } from "./positions.ts";
+import { advance, finish } from "./positions.ts";
 import type { PushRequest, PushResponse } from "./pyramid/v1/push.ts";
 
 const INSERT_ORDERS = `
@@ -48,5 +48,6 @@ async function apply(client: PoolClient, push: PushRequest): Promise<PushRespons
     orders.map((order) => order.customer),
     orders.map((order) => order.body),
   ]);
+  await finish(client);
   return { accepted: { next: push.next } };
 }

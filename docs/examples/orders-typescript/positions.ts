@@ -25,6 +25,11 @@ export async function advance(
   return { matched, stored: stored === null ? undefined : parsePosition(stored) };
 }
 
+/** Declares that all records are applied. Without it, the database refuses the commit. */
+export async function finish(client: PoolClient): Promise<void> {
+  await client.query("SELECT pyramid_finish()");
+}
+
 function formatPosition({ streamId, epoch, offset }: Position): string {
   return `${streamId}:${epoch}:${offset}`;
 }

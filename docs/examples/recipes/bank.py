@@ -44,7 +44,7 @@ pyramid = httpx.Client(base_url=f"{PUSHER}/v1", headers={"Pyramid-Version": "1"}
 
 def parse_event(record):
     event = json.loads(record["value"] if "value" in record else b64decode(record["value_base64"]))
-    return event | {"account": record["key"]}
+    return event | {"account": record["key"] if "key" in record else b64decode(record["key_base64"]).decode()}
 
 
 def check_complete(push):
@@ -72,6 +72,7 @@ def project(push: dict, request: Request):
         # psycopg sends each of these as one batch.
         db.cursor().executemany(ADD, events)
         db.cursor().executemany("INSERT INTO commands VALUES (%(command)s) ON CONFLICT DO NOTHING", events)
+        db.execute("SELECT pyramid_finish()")  # Without this, the database refuses the commit.
     return {"position": push["next"]}
 
 
@@ -97,6 +98,8 @@ def execute(command, changes):
     """Changes the balances once per command id. Returns False if one would become negative."""
     for text in [command, *changes]:
         check_id(text)
+    if any(type(cents) is not int for cents in changes.values()):
+        raise ValueError("an amount must be a whole number of cents")
     events = [{"key": account, "value": json.dumps({"command": command, "cents": cents})} for account, cents in changes.items()]
     has_caught_up = False
     while True:

@@ -19,9 +19,11 @@ def handle():
         stored = row[0] if row else None
         if stored != push["base"]:
             return {"position": stored}, 409  # The pusher continues from there.
+        db.execute("SAVEPOINT same_transaction")
         for record in push["records"]:
             body = record["value"] if "value" in record else b64decode(record["value_base64"])
             db.execute("INSERT INTO orders VALUES (?)", [body])
+        db.execute("RELEASE SAVEPOINT same_transaction")  # This fails after a commit or a rollback.
         db.executemany("REPLACE INTO pyramid_positions VALUES (?, ?)", push["positions"].items())
     return {"position": push["next"]}
 

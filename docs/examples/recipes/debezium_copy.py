@@ -5,6 +5,7 @@ See docs/guides/copy-tables-with-debezium.md.
 
 import json
 import os
+from base64 import b64decode
 
 import uvicorn
 from fastapi import FastAPI, Request
@@ -30,7 +31,7 @@ def apply(db, record):
     """Writes the whole row, so the copy ends the same if Debezium repeats changes."""
     if any(header["name"] == "kafka-tombstone" for header in record.get("headers", [])):
         return  # It follows the event of a deletion, and only serves Kafka's compaction.
-    event = json.loads(record["value"])
+    event = json.loads(record["value"] if "value" in record else b64decode(record["value_base64"]))
     if event["op"] == "d":
         row = event["before"]
         db.execute(DELETE, [row["order_id"], row["line"]])
@@ -55,6 +56,7 @@ def handle(push: dict, request: Request):
             except (KeyError, TypeError, ValueError, RecursionError, DataError, IntegrityError) as error:
                 db.rollback()
                 return JSONResponse({"offset": record["offset"], "reason": f"invalid change event: {error!r:.200}"}, 422)
+        db.execute("SELECT pyramid_finish()")  # Without this, the database refuses the commit.
     return {"position": push["next"]}
 
 

@@ -8,7 +8,7 @@
 
 CREATE TABLE IF NOT EXISTS outbox_batches (
     number bigint PRIMARY KEY,
-    -- NUMBER:UUID. After a failover, another batch can get the same number, but not the same name.
+    -- A number, a colon and a UUID. After a failover, another batch can get the same number, but not the same name.
     name text NOT NULL UNIQUE,
     record_count integer NOT NULL,
     -- The time of the last attempt.
@@ -135,7 +135,7 @@ BEGIN
     PERFORM outbox_lock();
     SELECT * INTO destination FROM outbox_destination WHERE id = 1;
     IF destination.stream <> stream_name OR destination.cursor <> cursor_name THEN
-        RAISE 'this outbox belongs to STREAM=% and CURSOR=%', destination.stream, destination.cursor;
+        RAISE USING MESSAGE = concat('this outbox belongs to STREAM=', destination.stream, ' and CURSOR=', destination.cursor);
     END IF;
 
     IF cursor_value = '' THEN

@@ -76,6 +76,7 @@ def handle(push: dict, request: Request):
         invoices = [invoice for group in groups for invoice in group]
         if invoices:
             db.execute("INSERT INTO invoices (invoice) SELECT unnest(%s::json[])", [invoices])
+        db.execute("SELECT pyramid_finish()")  # Without this, the database refuses the commit.
     return {"position": push["next"]}
 
 

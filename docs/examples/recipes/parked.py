@@ -95,6 +95,7 @@ def handle(push: dict, request: Request):
                 db.rollback()
                 return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"}, 422)
         db.cursor().executemany("INSERT INTO orders VALUES (%s, %s)", orders)  # psycopg sends this as one batch.
+        db.execute("SELECT pyramid_finish()")  # Without this, the database refuses the commit.
     return {"position": push["next"]}
 
 

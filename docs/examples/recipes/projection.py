@@ -71,9 +71,14 @@ def handle(push: dict, request: Request):
                 "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)",
                 [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
             if matched:
-                apply_records(db, push["records"])  # Your SQL. Only an exception rolls back.
+                apply_records(db, push["records"])  # Your SQL. An exception rolls back.
+                db.execute("SELECT pyramid_finish()")  # Any earlier commit is refused.
     except Rejected as rejection:
         return JSONResponse(rejection.args[0], 422)
     return {"position": push["next"]} if matched else JSONResponse({"position": stored}, 409)
+
+@pushes.get("/healthz")
+async def health():
+    return "ok"
 
 uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

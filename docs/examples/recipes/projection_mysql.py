@@ -36,13 +36,13 @@ def connect(timeout_seconds):
         init_command=limits, read_timeout=timeout_seconds, write_timeout=timeout_seconds)
 
 
-def advance(sql, cursor, base, positions):
-    """Locks and stores `positions` if the position of `cursor` is `base`. Returns the position that it found."""
+def lock_position(sql, cursor, base):
+    """Locks the position of `cursor` if it is `base`. Returns the position that it found."""
     sql.execute("SAVEPOINT needs_a_transaction")
     sql.execute("RELEASE SAVEPOINT needs_a_transaction")  # This fails under autocommit.
 
     # Probes and outdated pushes need no lock.
-    sql.execute("SELECT position FROM pyramid_positions WHERE name = %s", [cursor])
+    sql.execute("SELECT nullif(position, '') FROM pyramid_positions WHERE name = %s", [cursor])
     stored = sql.fetchone()[0] if sql.rowcount else None
     if stored != base:
         return stored
@@ -51,11 +51,16 @@ def advance(sql, cursor, base, positions):
     sql.execute("INSERT INTO pyramid_positions VALUES (%s, '') ON DUPLICATE KEY UPDATE name = name", [cursor])
     sql.execute("SELECT nullif(position, '') FROM pyramid_positions WHERE name = %s FOR UPDATE", [cursor])
     stored = sql.fetchone()[0]
-    if stored == base:
-        for name, position in positions.items():
-            sql.execute("INSERT INTO pyramid_positions VALUES (%s, %s) ON DUPLICATE KEY UPDATE position = %s",
-                        [name, position, position])
+    sql.execute("SAVEPOINT same_transaction")
     return stored
+
+
+def store_positions(sql, positions):
+    """Call this after the last record, so that an early commit cannot skip any."""
+    sql.execute("RELEASE SAVEPOINT same_transaction")  # This fails after a commit or a rollback.
+    for name, position in positions.items():
+        sql.execute("INSERT INTO pyramid_positions VALUES (%s, %s) ON DUPLICATE KEY UPDATE position = %s",
+                    [name, position, position])
 
 
 def parse_order(record):
@@ -74,7 +79,7 @@ def handle(push: dict, request: Request):
         return JSONResponse({}, 403)  # Only a web page sends this header.
     with connect(timeout_seconds=math.ceil(push["timeout_ms"] / 1000)) as db, db.cursor() as sql:
         sql.execute("START TRANSACTION")
-        stored = advance(sql, push["cursor"], push["base"], push["positions"])
+        stored = lock_position(sql, push["cursor"], push["base"])
         if stored != push["base"]:
             db.rollback()
             return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
@@ -88,6 +93,7 @@ def handle(push: dict, request: Request):
             totals[customer] += cents
         # PyMySQL sends this as one statement. All shards lock their rows in the same order, to avoid deadlocks.
         sql.executemany(ADD, sorted(totals.items()))
+        store_positions(sql, push["positions"])
         db.commit()
     return {"position": push["next"]}
 

@@ -86,11 +86,11 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
                 check_pods_stay_up(cluster).await?;
             }
             let pyramid = program("pyramid")?;
+            let check = format!("{} install-check --namespace shop", pyramid.display());
+            // The status of the Subscription takes a moment to recover from the failover.
+            let passes = async || cluster.shell(&check).await.map(|_| true);
             cluster
-                .shell(&format!(
-                    "{} install-check --namespace shop",
-                    pyramid.display()
-                ))
+                .wait_for("install-check passes", DEADLINE, passes)
                 .await?;
             // Every acknowledged order must be stored once and in sequence.
             complete = Some(

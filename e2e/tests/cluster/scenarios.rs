@@ -23,6 +23,7 @@ mod erasure;
 mod fake_webhooks;
 mod faults;
 mod first_day;
+mod guides;
 mod host_programs;
 mod http;
 mod kafka;
@@ -36,6 +37,7 @@ mod recovery;
 mod regions;
 mod remote;
 pub(crate) mod replicas;
+mod rollouts;
 mod shards;
 pub(crate) mod shop;
 mod upgrade;
@@ -201,6 +203,10 @@ const SCENARIOS: &[Scenario] = scenarios! {
         delivery::leases_follow_health_and_load,
         // A lease that expires on a busy machine would repeat records.
         at_least_once::only_a_replay_repeats_records,
+        // This scenario measures the time without delivery.
+        rollouts::old_pod_delivers_until_the_new_one_works,
+        // A liveness probe that times out on a busy machine would restart its container.
+        guides::deployments_work_as_documented,
         upgrade::outage_blocks_only_annotated_pods,
         deletion::namespace_deletion_waits_for_the_operator,
         faults::appends_survive_writer_restarts,

@@ -41,7 +41,7 @@ class Scenario(TestCase):
 
     @contextmanager
     def open_pushes(self):
-        """Holds one push of each shard, after it has stored its position and before it stores its records."""
+        """Holds one push of each shard, after it has locked its position and before it stores its records."""
         with self.gate.hold_records():
             self.stream.append_orders()
             self.until("every shard has an open push", lambda: len(self.gate.held_sessions()) == self.consumer.shards)
@@ -326,7 +326,8 @@ class PlantedBugs(Scenario):
                 matched := stored IS NOT DISTINCT FROM base;
                 INSERT INTO pyramid_positions SELECT * FROM jsonb_each_text(positions) WHERE matched
                 ON CONFLICT (name) DO UPDATE SET position = excluded.position;
-            END $$""")
+            END $$;
+            CREATE OR REPLACE FUNCTION pyramid_finish() RETURNS void LANGUAGE sql AS ''""")
         with self.assertRaisesRegex(AssertionError, "the tables differ"):
             self.slow_first_push()
             self.until("the slow Pod has reset the shards", self.deliver_orders)
@@ -336,5 +337,8 @@ class PlantedBugs(Scenario):
         self.assertRaisesRegex(AssertionError, "kept a lock", self.silent_node)
 
     def test_kills_expose_an_early_commit(self):
-        self.deploy_with_bug("totals = Counter()", "totals = Counter(); db.execute('COMMIT')")
+        # The database cannot refuse this commit, because the handler claims to have finished.
+        source = (RECIPES / "projection.py").read_text()
+        last_steps = re.search(r"(?s)apply_records\(db, push.*pyramid_finish\(\)\"\)", source)[0]
+        self.deploy_with_bug(last_steps, "db.execute('SELECT pyramid_finish(); COMMIT'); apply_records(db, push['records'])")
         self.assertRaisesRegex(AssertionError, "the tables differ", self.kills)

@@ -7,7 +7,7 @@ import re
 import runpy
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import chdir, closing, suppress
 from unittest import mock
 
 import psycopg
@@ -15,7 +15,8 @@ import pymysql
 from psycopg import errors
 from psycopg.types.json import Jsonb
 
-from fixtures import MySQL, PgBouncer, PostgreSQL, PostgreSQLDatabase, SQLiteDatabase, TestCase, code_blocks, positions_of
+from fixtures import (CHANGE_GUIDE, MySQL, PgBouncer, PostgreSQL, PostgreSQLDatabase, SQLiteDatabase, TestCase, code_blocks,
+                      positions_of, program, run)
 from gates import LONG_WAITERS_MAX, YOUNG_AGE_MAX_SECONDS
 from harness import DEADLINE_SECONDS, RECIPES
 
@@ -26,10 +27,22 @@ SPLIT = {"s:a": "7:0:9007199254740002", "s:a#0/2": "7:0:1", "s:a#1/2": "7:0:1"}
 SIMILAR_NAMES = ["s:e", "s:E", "s:é", "s:e ", "s:😀", "é" * 387 + "1", "é" * 387 + "2"]
 LIMITS = """FROM pg_settings WHERE name IN
             ('lock_timeout', 'statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')"""
+BEGIN = f"SELECT pyramid_begin({TIMEOUT_MS})"
+ADVANCE = f"SELECT pyramid_advance('s:a', '7:0:0', '{json.dumps(SPLIT)}')"
+ACCEPT_PART = f"""SELECT pyramid_advance('s:a', '{SPLIT["s:a"]}', '{{"s:a": "7:0:1"}}')"""
+RECORD = "INSERT INTO invoices VALUES (1)"
+FINISH = "SELECT pyramid_finish()"
+IMMEDIATE = "SET CONSTRAINTS ALL IMMEDIATE"
+EARLY_COMMIT = r"could skip records.*Call pyramid_finish\(\)"
+NO_ADVANCE = "needs an earlier pyramid_advance"
+DROPPED = "dropped or moved.*Recover from a dropped table"
 
 
 class Form:
-    """What holds for both servers. `advance` returns whether `base` matched, and the position that it found."""
+    """What holds for both servers. `advance` runs a whole push except for its commit.
+
+    It returns whether `base` matched, and the position that it found.
+    """
 
     def setUp(self):
         super().setUp()
@@ -109,7 +122,9 @@ class PostgreSQLForm(Form, TestCase):
 
     def advance(self, connection, cursor, base, positions):
         query = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
-        return connection.execute(query, [cursor, base, Jsonb(positions)]).fetchone()
+        result = connection.execute(query, [cursor, base, Jsonb(positions)]).fetchone()
+        connection.execute("SELECT pyramid_finish()")
+        return result
 
     def end_oldest_transaction(self, postgresql, _mysql):
         self.assertTrue(self.db.value("SELECT pg_terminate_backend(%s)", [self.db.query(postgresql)[0][0]]))
@@ -122,7 +137,7 @@ class PostgreSQLForm(Form, TestCase):
         begin = f"pyramid_begin({TIMEOUT_MS})"
         advance = """pyramid_advance('s:a', NULL, '{"s:a": "7:0:1"}')"""
         with self.db.connect() as connection:
-            for statement in [f"SELECT {advance}", f"SELECT {begin}, {advance}", f"SELECT {begin}; SELECT {advance}"] * 2:
+            for statement in [f"SELECT {advance}", f"SELECT {begin}, {advance}", f"SELECT {begin}; SELECT {advance}; {FINISH}"] * 2:
                 self.assertRaisesRegex(errors.NoActiveSqlTransaction, "not as a batch.*autocommit", connection.execute, statement)
                 connection.execute(f"SELECT {begin}")
         for timeout_ms in [None, 0, -1]:
@@ -245,15 +260,34 @@ class PostgreSQLForm(Form, TestCase):
                 self.assertEqual(self.push(cursor, None, {cursor: "7:0:2"}, db=db), (True, None), cursor)
         bystander.commit()
 
-    def test_expired_waiters_end_together_with_the_holder(self):
+    def test_expired_push_is_ended_only_by_its_rival(self):
+        self.db.query("CREATE SCHEMA other")
+        self.db.run_script("SET search_path = other;" + self.pyramid("sql", "postgresql"))
+        other_application = self.enterContext(closing(self.begin()))
+        other_application.execute("SET search_path = other")
+        self.advance(other_application, "s:a", None, SPLIT)
+        bystanders = [other_application, self.hold("s:b", None, "7:0:1")]
+        for connection in [*bystanders, self.hold("s:a", None, "7:0:1")]:
+            self.expire(connection)
+        self.assertEqual(self.push("s:a", None, SPLIT), (True, None))
+        for connection in bystanders:
+            connection.commit()
+
+    def test_expired_waiters_for_one_row_all_end(self):
         self.db.query("CREATE TABLE total AS SELECT 0 AS cents")
         for shard in range(4):
             silent = self.hold(f"s:a#{shard}/4", None, "7:0:1")
             self.expire(silent)
             silent.pgconn.send_query(b"UPDATE total SET cents = cents + 100")
         self.wait_for_waiters(3)
-        successor = self.hold("s:a#3/4", None, "7:0:1")
-        self.assertEqual(successor.execute("UPDATE total SET cents = cents + 1 RETURNING cents").fetchall(), [(1,)])
+
+        def take_over(cursor):
+            with self.begin() as successor:
+                self.advance(successor, cursor, None, {cursor: "7:0:1"})
+                successor.execute("UPDATE total SET cents = cents + 1")
+
+        list(self.threads.map(take_over, [f"s:a#{shard}/4" for shard in range(4)]))
+        self.assertEqual(self.db.value("SELECT cents FROM total"), 4)
 
     def test_other_role_and_schema_need_only_the_documented_grants(self):
         self.db = self.server.create_database("other")
@@ -264,7 +298,10 @@ class PostgreSQLForm(Form, TestCase):
         pod = PostgreSQLDatabase(self.server, "other", role="pod")
         holder = self.hold("s:a", None, "7:0:1")
         self.expire(holder)
-        pod.query("SELECT pg_sleep(2); SELECT pyramid_expire()")
+        pod.query("SELECT pg_sleep(2)")
+        with self.begin(pod) as connection, self.assertRaises(errors.LockNotAvailable):
+            connection.execute("SET LOCAL lock_timeout = '200ms'")
+            self.advance(connection, "s:a", None, SPLIT)
         holder.execute("SELECT 'still open'")
         self.server.admin.query("GRANT pg_signal_backend TO pod")
         self.assertEqual(self.push("s:a", None, SPLIT, db=pod), (True, None))
@@ -277,6 +314,175 @@ class PostgreSQLForm(Form, TestCase):
                 second = self.threads.submit(db.migrate)
                 self.wait_for_waiters(1)
             second.result()
+
+    def test_migration_and_pushes_do_not_wait_for_each_other(self):
+        holder = self.hold("s:a", None, "7:0:1")
+        with self.db.connect(autocommit=False) as migration:
+            migration.execute("SET lock_timeout = '1ms'")
+            migration.execute(self.pyramid("sql", "postgresql"))
+            self.assertEqual(self.push("s:b", None, {"s:b": "7:0:1"}), (True, None))
+        holder.commit()
+
+
+class PostgreSQLCase(TestCase):
+    def setUp(self):
+        super().setUp()
+        self.server = PostgreSQL(self)
+        self.db = self.server.create_database()
+        self.db.migrate()
+        self.db.query("CREATE TABLE invoices (cents integer)")
+        self.reset()
+
+    def reset(self):
+        self.db.query("TRUNCATE invoices, pyramid_positions; INSERT INTO pyramid_positions VALUES ('s:a', '7:0:0')")
+
+    def handle(self, *statements, db=None):
+        """Runs a handler whose driver begins transactions as needed, and commits at the end."""
+        with (db or self.db).connect(autocommit=False) as connection:
+            for statement in [BEGIN, *statements]:
+                with suppress(errors.DivisionByZero):
+                    connection.execute(statement)
+
+    def contents(self):
+        return positions_of(self.db), self.db.value("SELECT count(*) FROM invoices")
+
+
+class EarlyCommits(PostgreSQLCase):
+    def databases(self):
+        """Returns the database for its owner, for another role, and behind PgBouncer."""
+        self.server.admin.query("CREATE ROLE pod LOGIN")
+        self.db.query("GRANT SELECT, INSERT, UPDATE ON pyramid_positions, invoices TO pod")
+        return [self.db, PostgreSQLDatabase(self.server, "shop", role="pod"), PgBouncer(self, self.server).database()]
+
+    def test_mistakes_store_nothing(self):
+        mistakes = {
+            "return": ([ADVANCE], EARLY_COMMIT),
+            "return from a first push": (["""SELECT pyramid_advance('s:b', NULL, '{"s:b": "7:0:1"}')""", RECORD], EARLY_COMMIT),
+            "commit after each record": ([ADVANCE, RECORD, "COMMIT", RECORD, FINISH], EARLY_COMMIT),
+            "caught error": ([ADVANCE, RECORD, "SELECT 1 / 0", FINISH], "transaction is aborted"),
+            "rollback": ([ADVANCE, "ROLLBACK", RECORD, FINISH], NO_ADVANCE),
+            "rollback and begin": ([ADVANCE, "ROLLBACK", BEGIN, RECORD, FINISH], NO_ADVANCE),
+            "advance is rolled back": (["SAVEPOINT s", ADVANCE, "ROLLBACK TO s", RECORD, FINISH], NO_ADVANCE),
+            "finish is rolled back": ([ADVANCE, "SAVEPOINT s", RECORD, FINISH, "ROLLBACK TO s"], EARLY_COMMIT),
+            "finish before advance": ([FINISH, ADVANCE, RECORD], NO_ADVANCE),
+            "advance after finish": ([ADVANCE, RECORD, FINISH, ACCEPT_PART], EARLY_COMMIT),
+            "begin after advance": ([ADVANCE, BEGIN], EARLY_COMMIT),
+            "reset settings": ([ADVANCE, "RESET ALL"], EARLY_COMMIT),
+            "other search_path": ([ADVANCE, "SET LOCAL search_path = ''"], EARLY_COMMIT),
+            "immediate before advance": ([IMMEDIATE, ADVANCE, RECORD], EARLY_COMMIT),
+            "immediate after advance": ([ADVANCE, IMMEDIATE, RECORD, IMMEDIATE], EARLY_COMMIT),
+            "immediate with the commit": ([ADVANCE, f"{IMMEDIATE}; COMMIT"], EARLY_COMMIT),
+            "immediate is rolled back": ([ADVANCE, "SAVEPOINT s", FINISH, IMMEDIATE, "ROLLBACK TO s"], EARLY_COMMIT),
+        }
+        for db in self.databases():
+            for name, (statements, error) in mistakes.items():
+                with self.subTest(name, url=db.url):
+                    self.reset()
+                    self.assertRaisesRegex(psycopg.DatabaseError, error, self.handle, *statements, db=db)
+                    self.assertEqual(self.contents(), ({"s:a": "7:0:0"}, 0))
+        self.reset()
+        superuser = PostgreSQLDatabase(self.server, "shop", role="postgres")
+        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, "SET session_replication_role = replica", ADVANCE, db=superuser)
+
+    def test_correct_handlers_commit(self):
+        handlers = {
+            "plain": ([ADVANCE, RECORD, FINISH], SPLIT),
+            "savepoint for a record": ([ADVANCE, "SAVEPOINT s", "SELECT 1 / 0", "ROLLBACK TO s", RECORD, FINISH], SPLIT),
+            "nested block": (["SAVEPOINT s", ADVANCE, RECORD, FINISH, "RELEASE s"], SPLIT),
+            "immediate before advance": ([IMMEDIATE, ADVANCE, RECORD, FINISH], SPLIT),
+            "immediate after advance": ([ADVANCE, IMMEDIATE, "SET CONSTRAINTS ALL DEFERRED", RECORD, IMMEDIATE, FINISH, IMMEDIATE], SPLIT),
+            "partial acceptance": ([ADVANCE, RECORD, ACCEPT_PART, IMMEDIATE, FINISH], SPLIT | {"s:a": "7:0:1"}),
+        }
+        for db in self.databases():
+            for name, (statements, positions) in handlers.items():
+                with self.subTest(name, url=db.url):
+                    self.reset()
+                    self.handle(*statements, db=db)
+                    self.assertEqual(self.contents(), (positions, 1))
+
+    def test_finish_is_optional_if_nothing_is_stored(self):
+        for base in [PROBE, "7:0:0"]:
+            for finish in [[], [FINISH]]:
+                self.handle(f"""SELECT pyramid_advance('s:a', '{base}', '{{"s:a": "{base}"}}')""", *finish)
+
+    def test_next_transaction_of_a_connection_starts_afresh(self):
+        push = [ADVANCE, FINISH, "COMMIT"]
+        self.assertRaisesRegex(psycopg.DatabaseError, NO_ADVANCE, self.handle, *push, FINISH)
+        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, *push, BEGIN, ACCEPT_PART)
+        self.handle(ACCEPT_PART, "ROLLBACK", "UPDATE pyramid_positions SET position = 'manual'")
+        self.assertEqual(positions_of(self.db), dict.fromkeys(SPLIT, "manual"))
+
+    def test_restore_keeps_the_positions_and_the_guard(self):
+        archive = self.directory / "archive"
+        run(program("pg_dump"), "--format=custom", "--file", archive, self.db.url)
+        self.db = self.server.create_database("restored")
+        run(program("pg_restore"), "--single-transaction", "--dbname", self.db.url, archive)
+        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, ADVANCE)
+        self.db.migrate()
+        self.assertEqual(positions_of(self.db), {"s:a": "7:0:0"})
+
+    def test_logical_replication_copies_positions(self):
+        self.server.admin.query("ALTER SYSTEM SET wal_level = logical")
+        data = self.server.admin.value("SHOW data_directory")
+        self.server.crash()
+        self.server.start(data)
+        copy = PostgreSQL(self).create_database()
+        copy.migrate()
+        source = PostgreSQLDatabase(self.server, "shop", role="postgres")
+        source.query("CREATE PUBLICATION positions FOR TABLE pyramid_positions")
+        PostgreSQLDatabase(copy.server, "shop", role="postgres").query(f"CREATE SUBSCRIPTION copy CONNECTION '{source.url}' PUBLICATION positions")
+        self.until("the table is copied", lambda: positions_of(copy))
+        self.handle(ADVANCE, FINISH)
+        self.until("the push is copied", lambda: positions_of(copy) == SPLIT)
+
+    def test_push_fails_without_the_trigger(self):
+        for statement in ["ALTER TABLE pyramid_positions DISABLE TRIGGER USER", "DROP TRIGGER pyramid_guard ON pyramid_positions"]:
+            self.db.query(statement)
+            self.assertRaisesRegex(psycopg.DatabaseError, "Apply the migration", self.handle, ADVANCE, FINISH)
+            self.db.migrate()
+            self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, ADVANCE)
+
+
+class MissingTable(PostgreSQLCase):
+    def test_moved_table_is_not_recreated(self):
+        self.db.query("CREATE SCHEMA other; ALTER TABLE pyramid_positions SET SCHEMA other")
+        self.assertRaisesRegex(RuntimeError, DROPPED, self.db.migrate)
+        self.db.query("ALTER TABLE other.pyramid_positions SET SCHEMA public")
+        self.db.migrate()
+
+    def test_dropped_table_needs_a_restore_or_a_rebuild(self):
+        self.handle(ADVANCE, RECORD, FINISH)
+        backup = self.db.dump()
+        self.db.query("DROP TABLE pyramid_positions")
+        self.assertRaisesRegex(RuntimeError, DROPPED, self.db.migrate)
+        self.db.run_script(backup)
+        self.db.migrate()
+        self.assertEqual(self.contents(), (SPLIT, 1))
+
+        self.db.query("DROP TABLE pyramid_positions")
+        self.db.run_script(*code_blocks(CHANGE_GUIDE, "Recover from a dropped table"))
+        self.db.migrate()
+        self.assertEqual(self.contents(), ({}, 0))
+
+    def test_table_from_a_downgrade_is_refused(self):
+        self.db.query("DROP TABLE pyramid_positions; CREATE TABLE pyramid_positions (name text PRIMARY KEY, position text NOT NULL)")
+        self.assertRaisesRegex(psycopg.DatabaseError, "Apply the migration", self.handle, ADVANCE)
+        self.assertRaisesRegex(RuntimeError, DROPPED, self.db.migrate)
+        self.db.run_script(*code_blocks(CHANGE_GUIDE, "Recover from a dropped table"))
+        self.db.migrate()
+
+    def test_earlier_schema_hides_the_table_only_on_request(self):
+        # The default search_path starts with the schema that is named after the role.
+        self.db.query("CREATE SCHEMA app")
+        with self.assertRaisesRegex(RuntimeError, "would hide the one in public") as refusal:
+            self.db.migrate()
+        same_application, other_application = re.findall(r"SET search_path = \w+", str(refusal.exception))
+        migration = self.pyramid("sql", "postgresql")
+        self.db.run_script(f"{same_application}; {migration}")
+        self.assertEqual(positions_of(self.db), {"s:a": "7:0:0"})
+        self.db.run_script(f"{other_application}; {migration}")
+        self.db.migrate()
+        self.assertEqual(positions_of(self.db), {})
 
 
 class MySQLForm(Form, TestCase):
@@ -292,7 +498,9 @@ class MySQLForm(Form, TestCase):
         return self.recipe["connect"](math.ceil(timeout_ms / 1000))
 
     def advance(self, connection, cursor, base, positions):
-        stored = self.recipe["advance"](connection.cursor(), cursor, base, positions)
+        stored = self.recipe["lock_position"](connection.cursor(), cursor, base)
+        if stored == base:
+            self.recipe["store_positions"](connection.cursor(), positions)
         return stored == base, stored
 
     def end_oldest_transaction(self, _postgresql, mysql):
@@ -303,6 +511,15 @@ class MySQLForm(Form, TestCase):
             self.assertRaisesRegex(pymysql.OperationalError, "needs_a_transaction", self.advance, connection, "s:a", None, SPLIT)
         self.assertEqual(positions_of(self.db), {})
 
+    def test_early_commit_or_rollback_keeps_the_position(self):
+        for end in ["ROLLBACK", "COMMIT"]:
+            with closing(self.begin()) as connection, connection.cursor() as sql:
+                self.assertIsNone(self.recipe["lock_position"](sql, "s:a", None))
+                sql.execute(end)
+                self.assertRaisesRegex(pymysql.OperationalError, "same_transaction", self.recipe["store_positions"], sql, SPLIT)
+        self.assertEqual(self.push("s:a", PROBE, {"s:a": PROBE}), (False, None))
+        self.assertEqual(self.push("s:a", None, SPLIT), (True, None))
+
     def test_idle_push_loses_its_lock(self):
         sql = self.hold("s:a", None, "7:0:1").cursor()
         sql.execute("SELECT @@wait_timeout, @@innodb_lock_wait_timeout")
@@ -311,14 +528,31 @@ class MySQLForm(Form, TestCase):
         self.assertEqual(self.push("s:a", None, SPLIT), (True, None))
 
 
+class SQLiteForm(TestCase):
+    def test_early_commit_or_rollback_keeps_the_position(self):
+        db = SQLiteDatabase(self.directory / "consumer.db")
+        push = {"cursor": "s:a", "base": None, "next": "7:0:1", "positions": {"s:a": "7:0:1"}, "records": [{"value_base64": ""}]}
+        with chdir(self.directory), mock.patch("flask.Flask.run"):
+            recipe = runpy.run_path(RECIPES / "consumer.py")
+        for end in [recipe["db"].rollback, recipe["db"].commit]:
+            with mock.patch.dict(recipe["handle"].__globals__, b64decode=lambda _: end()):
+                self.assertEqual(recipe["app"].test_client().post("/", json=push).status_code, 500)
+            self.assertEqual(positions_of(db), {})
+
+
 class Listings(TestCase):
+    def test_migrations_contain_no_placeholders(self):
+        for dialect in ["postgresql", "mysql", "sqlite"]:
+            self.assertEqual(re.findall(r"(?<![:\w]):\w+|[?%]|\$\{", self.pyramid("sql", dialect)), [], dialect)
+
     def test_page_and_cli_show_the_statements_of_the_recipes(self):
         def shape(sql):
-            return re.sub(r":\w+|%s|\{[^}\n]*\}", "?", sql)
+            return re.sub(r":\w+|<\w+>|%s|\{[^}\n]*\}", "?", sql)
 
         for dialect, heading, recipe in [("mysql", "MySQL and MariaDB", "projection_mysql.py"), ("sqlite", "SQLite", "consumer.py")]:
             statements = re.findall(r"(?m)^--      (.*)", self.pyramid("sql", dialect))
-            self.assertEqual(re.findall(r"(?m)^(\w.*);", code_blocks("docs/reference/sql.md", heading)[0]), [*statements, "COMMIT"])
+            page = re.sub(r":(\w+)", r"<\1>", code_blocks("docs/reference/sql.md", heading)[0])
+            self.assertEqual(re.findall(r"(?m)^(\w.*);", page), [*statements, "COMMIT"])
             for statement in statements:
                 self.assertIn(shape(statement), shape((RECIPES / recipe).read_text()))
         table = self.pyramid("sql", "sqlite").splitlines()[-1].removesuffix(";")

@@ -119,7 +119,7 @@ class WritesOnAnotherConnection(Correct):
             super().apply(other, orders)
 
     def store(self, db, push):
-        pass
+        db.execute("SELECT pyramid_finish()")
 
 
 class Request(BaseHTTPRequestHandler):

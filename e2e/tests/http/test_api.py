@@ -170,7 +170,8 @@ class Api(TestCase):
         for query in [{"offset": 1, "last": 1}, {"from": "1"}, {"form": "1:0:0"}]:
             self.assert_problem(self.api.get(RECORDS, params=query), 400, "INVALID")
         now_ms = everything[3]["time_ms"]
-        for time_ms, cause in [(now_ms + 86_400_000, "in the future"), (now_ms // 1000, "like seconds"), (now_ms * 1000, "microseconds")]:
+        for time_ms, cause in [(now_ms + 86_400_000, "in the future"), (now_ms // 1000, "like seconds"), (now_ms * 1000, "microseconds"),
+                               (20270104, "before 2001")]:
             response = self.api.get(RECORDS, params={"time_ms": time_ms})
             self.assert_problem(response, 400, "INVALID")
             self.assertIn(cause, response.json()["detail"])

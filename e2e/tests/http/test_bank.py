@@ -133,6 +133,21 @@ class Bank(TestCase):
             self.assertRaisesRegex(RuntimeError, error, bank["project"], first | change, SimpleNamespace(headers={}))
         self.assertEqual(self.db.execute("SELECT * FROM pyramid_positions").fetchall(), [])
 
+    def test_no_command_stops_the_projection(self):
+        self.start_python(RECIPES / "bank.py")
+        self.start_dev("--subscribe=accounts=http://127.0.0.1:8081/")
+        self.until("the projection has a position", lambda: self.db.execute("SELECT FROM pyramid_positions").rowcount)
+        bank = runpy.run_path(RECIPES / "bank.py")
+        self.addCleanup(bank["pool"].close)
+        self.addCleanup(bank["pyramid"].close)
+        for cents in [True, 0.5, float("inf")]:
+            self.assertRaises(ValueError, bank["deposit"], "invalid", "ann", cents)
+        accounts = ["bob\x1d", "\x85", "a%20+b", "a\u2028\n"]
+        for account in accounts:
+            self.assertTrue(bank["deposit"](account, account, 1))
+        self.wait_applied("accounts")
+        self.assertEqual(dict(self.db.execute("SELECT * FROM balances").fetchall()), dict.fromkeys(accounts, 1))
+
     def test_bank(self):
         self.open_accounts()
         self.check_deposit_is_not_missed()

@@ -20,6 +20,7 @@ SECOND_TARGET = "http://127.0.0.1:8082/"
 COUNT = "--count-command=curl -s 127.0.0.1:8081"
 RESTART_RULE = "The position survives a restart"
 ROLLBACK_RULE = "A push that fails has no effect"
+DUPLICATE_RULE = "A duplicate record is committed or refused"
 
 
 def with_next(push, position):
@@ -209,6 +210,62 @@ class AcceptsOneRecord(Application):
         return super().apply(with_next(push | {"records": records}, records[0]["next"]) if records else push)
 
 
+class IgnoresDuplicates(Application):
+    """This one is correct too. It has a unique key on the value."""
+
+    def __init__(self):
+        super().__init__()
+        self.values = set()
+
+    def on_duplicate(self, push):
+        return super().apply(push | {"records": []})
+
+    def apply(self, push):
+        values = {record["value"] for record in push["records"]} - {"bad"}
+        if values & self.values:
+            return self.on_duplicate(push)
+        status, position = super().apply(push)
+        if status == 200:
+            self.values |= values
+        return status, position
+
+
+class RefusesDuplicates(IgnoresDuplicates):
+    """This one is correct too."""
+
+    def on_duplicate(self, push):
+        return 500, None
+
+
+class CatchesADuplicateKey(IgnoresDuplicates):
+    def on_duplicate(self, push):
+        return 200, push["next"]
+
+
+class CommitsARefusal(IgnoresDuplicates):
+    def on_duplicate(self, push):
+        super().on_duplicate(push)
+        return 503, None
+
+
+class CommitsAfterTheResponse(Application):
+    """This one is correct too. It commits only when another push waits for its lock on the old position."""
+
+    pending = None
+
+    def apply(self, push):
+        if push["next"] == push["base"] and len(push["positions"]) == 1:
+            return 200, push["next"]
+        self.pending = push
+        return 200, push["next"]
+
+    def handle(self, push):
+        if self.pending and (push["cursor"], push["base"]) == (self.pending["cursor"], self.pending["base"]):
+            super().apply(self.pending)
+            self.pending = None
+        return super().handle(push)
+
+
 class ChecksOnlyTheHost(Application):
     def allows(self, headers):
         return headers["Host"].startswith("127.0.0.1:")
@@ -249,7 +306,7 @@ def serving(application, port):
         server.handle_error = lambda *_: None  # Cancelled pushes cause errors.
         threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02}).start()
         try:
-            yield
+            yield server
         finally:
             server.shutdown()
 
@@ -261,7 +318,7 @@ class Handlers(TestCase):
         rules = [json.loads(line) for line in result.stdout.splitlines()]
         states = {rule["check"]: rule["state"] for rule in rules if rule["state"] != "ok"}
         code = 3 if "failed" in states.values() else 4 if states else 0
-        self.assertEqual((len(rules), result.returncode), (25 if "--never-rejects" in flags else 26, code), result)
+        self.assertEqual((len(rules), result.returncode), (27 if "--never-rejects" in flags else 28, code), result)
         self.assertIn("warning: this writes", result.stderr)
         self.assertIn({0: "\nPASSED: ", 3: "\nFAILED: ", 4: "\nINCOMPLETE: "}[code], result.stderr)
         ending = "".join(f"Not checked: {rule['check']}: {rule['message']}\n" for rule in rules if rule["state"] == "not_checked")
@@ -282,9 +339,30 @@ class Handlers(TestCase):
         return state
 
     def test_correct_handlers_fail_no_rule(self):
-        for application in [Application, AcceptsOneRecord, LimitsTheRequestSize]:
+        for application in [IgnoresDuplicates, AcceptsOneRecord, LimitsTheRequestSize]:
             self.assertEqual(self.results_of(application()), {RESTART_RULE: "not_checked"}, application)
         self.assertEqual(self.results_of(DropsBadRecords()), dict.fromkeys([ROLLBACK_RULE, RESTART_RULE], "not_checked"))
+
+    def test_commit_may_follow_the_response(self):
+        self.assertEqual(self.state_of("Records are accepted", CommitsAfterTheResponse()), "ok")
+
+    def test_duplicate_may_be_refused(self):
+        self.assertEqual(self.state_of(DUPLICATE_RULE, RefusesDuplicates()), "ok")
+
+    def test_instance_that_has_died_fails(self):
+        class DiesOfACancelledPush(Application):
+            def handle(self, push):
+                if len(push["records"]) == 64 and second.socket.fileno() >= 0:
+                    second.shutdown()
+                    second.socket.close()
+                return super().handle(push)
+
+        application = DiesOfACancelledPush()
+        with serving(application, 8081), serving(application, 8082) as second:
+            result = self.run_command(*TEST_APP, SECOND_TARGET)
+        last = json.loads(result.stdout.splitlines()[-1])
+        self.assertEqual((result.returncode, last["check"], last["state"]), (3, "Every instance keeps running", "failed"), result)
+        self.assertIn("127.0.0.1:8082", last["message"])
 
     def test_rule_does_not_pass_without_its_arguments(self):
         application = Application()
@@ -328,6 +406,8 @@ class Handlers(TestCase):
             (RestartsWithEachPusher, "The first push stores a position, once"),
             (Has32BitOffsets, "Large offsets are exact"),
             (DoesNotRollBack, "A push that fails has no effect"),
+            (CatchesADuplicateKey, DUPLICATE_RULE),
+            (CommitsARefusal, DUPLICATE_RULE),
             (AppliesTenRecords, "Records are accepted"),
             (AppliesBeforeTheCheck, "An overlapping push has no effect"),
             (IgnoresTheCursor, "Each shard has its own position"),

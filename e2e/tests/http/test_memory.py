@@ -62,7 +62,7 @@ class Memory(harness.TestCase):
     def start_stalled_application(self):
         """Serves a handler that answers position checks, and never finishes a push with records."""
         self.pushes, finished = [], threading.Event()
-        pushes = self.pushes
+        pushes, positions = self.pushes, {}
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self):
@@ -71,9 +71,12 @@ class Memory(harness.TestCase):
                     pushes.append(push["stream"])
                     finished.wait()
                     return
-                self.send_response_only(200)
+                stored = positions.get(push["cursor"])
+                if stored == push["base"]:
+                    positions.update(push["positions"])
+                self.send_response_only(200 if stored == push["base"] else 409)
                 self.end_headers()
-                self.wfile.write(json.dumps({"position": push["next"]}).encode())
+                self.wfile.write(json.dumps({"position": push["next"] if stored == push["base"] else stored}).encode())
 
         server = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 8081), Handler))
         threading.Thread(target=server.serve_forever).start()

@@ -6,6 +6,7 @@ import re
 import runpy
 import sys
 import threading
+from base64 import b64encode
 from hashlib import sha256
 from unittest import mock
 
@@ -67,6 +68,27 @@ class Recipes(TestCase):
         result = self.run_command("bash", "-eo", "pipefail", "-c", "".join(blocks))
         self.assertEqual(result.returncode, 0, result)
         self.assertEqual(len(self.records("orders")), 10)
+
+    def test_search_for_a_hot_key_counts_every_form_of_key(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        keys = [{"key_base64": "/w=="}] * 4 + [{"key": "/w=="}] * 3 + [{"key": "null"}] * 2 + [{}]
+        self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps(it | {"value": ""}) for it in keys))
+        command = re.search(".*uniq -c.*", (ROOT / "docs/guides/scale-a-consumer.md").read_text())[0]
+        result = self.run_command("sh", "-c", f"accepted=0; {command}")
+        self.assertEqual([line.split()[0] for line in result.stdout.splitlines()], ["4", "3", "2", "1"], result)
+
+    def test_copy_of_a_table_accepts_a_value_in_base64(self):
+        with mock.patch("uvicorn.run"):
+            recipe = runpy.run_path(RECIPES / "debezium_copy.py")
+        self.addCleanup(recipe["pool"].close)
+        row, db = {"order_id": 1, "line": 2, "product": "tea\x85", "quantity": 3}, mock.Mock()
+        recipe["apply"](db, {"value_base64": b64encode(json.dumps({"op": "c", "after": row}, ensure_ascii=False).encode())})
+        db.execute.assert_called_once_with(recipe["UPSERT"], list(row.values()))
+
+    def test_migrations_have_nothing_like_a_placeholder(self):
+        files = [ROOT / "docs/examples/orders.sql", *RECIPES.glob("*.sql")]
+        self.assertEqual([it for file in files for it in re.findall(r"(?<!:):\w+|\$\d|[%?]", file.read_text())], [])
 
     def test_projection(self):
         db = self.database()
@@ -251,11 +273,12 @@ class Recipes(TestCase):
         self.pyramid("stream", "seal", "orders", "--wait")
         odd = [{"value_base64": "AP8=", "headers": [{"name": "a", "value_base64": "/w=="}]},
                {"key": "ann", "value": ""}, {"key_base64": "/w==", "value": "a\u2028\n"},
-               {"value": '{"customer":"c0","cents":"1,00"}'}, {"value": "", "erased": True}]
+               {"value": '{"customer":"c0","cents":"1,00"}'}, {"value": "", "erased": True},
+               {"value": '{"customer":"\x7f","cents":1}'}]
         self.pyramid("stream", "append", "orders", "--import", input="\n".join(map(json.dumps, odd)))
         runs = [self.start_python("-c", source, "orders", "lake/orders") for _ in range(2)]
         self.assertEqual([run.wait() for run in runs], [0, 0], self.logged())
-        self.assertIn("exported up to offset 2004\n", self.logged())
+        self.assertIn("exported up to offset 2005\n", self.logged())
         blank = {"value": None, "value_base64": None}
         expected = [(it["offset"], it["time_ms"], it["next"], *map(it.get, ["key", "key_base64", "value", "value_base64"]),
                      [blank | header for header in it["headers"]])
@@ -265,7 +288,7 @@ class Recipes(TestCase):
         self.assertEqual(erased.fetchall(), [(2004,)])
         query = re.search("(?s)```sql\n(SELECT[^`]*parquet[^`]*)```", (ROOT / "docs/guides/export-records.md").read_text())[1]
         totals = duckdb.execute(query.replace("'lake/", f"'{self.directory}/lake/")).fetchall()
-        self.assertEqual(sum(cents for _, cents in totals), sum(json.loads(it)["cents"] for it in ORDERS))
+        self.assertEqual(sum(cents for _, cents in totals), sum(json.loads(it)["cents"] for it in ORDERS) + 1)
 
         # It stops instead of leaving a gap, or of mixing two streams.
         self.append_orders(ORDERS)

@@ -24,7 +24,7 @@ use self::search::{ORDINARY_SEEDS, SeedSearch};
 use self::simulation::{
     ConditionEvent, Fault, IncidentCounts, RegionEvent, RunReport, Scenario, ShardEvent,
     at_least_once, churn, cold_stream, conditions, endpoint_rate, erasure, failover, handovers,
-    idle_hour, regions, shards, simulate, simulate_with, stalls,
+    idle_hour, regions, releases, shards, simulate, simulate_with, stalls,
 };
 
 /// This many seeds with several replicas draw every kind of fault.
@@ -304,7 +304,7 @@ fn stalled_consumers_and_readers_delay_nothing_else() {
     });
 }
 
-/// Odd seeds kill a pod, and even ones stop it gracefully.
+/// Odd seeds kill a pod, and even ones stop it gracefully. Seeds 2 and 3 of every four have shards.
 #[test]
 fn leases_follow_health_and_load() {
     SeedSearch::new(2).run(|seed| {
@@ -314,6 +314,19 @@ fn leases_follow_health_and_load() {
             report.pauses
         ));
         ensure!(report.moves >= 8, "too quiet: {} moves", report.moves);
+        Ok(())
+    });
+}
+
+/// Any four seeds in a row have both guarantees, with and without shards.
+#[test]
+fn work_leaves_handlers_that_fail_or_lie() {
+    SeedSearch::new(4).run(|seed| {
+        let report = releases(seed)?;
+        log_line(&format!(
+            "releases, seed {seed}: records waited {:.1?} for a bad release, and {:.1?} for a later failure",
+            report.bad_release, report.later_failure
+        ));
         Ok(())
     });
 }

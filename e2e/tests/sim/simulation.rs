@@ -19,8 +19,8 @@
 //! readers that stop with much unread data, and `handovers` has pods that come, go and fail. A third,
 //! `failover`, recovers from copies of the bucket that lag, and a fourth splits a stream into
 //! `shards` while everything around them fails. In a fifth, clients compete with `conditions` and
-//! cursors. The sixth moves a Writer between two `regions`, the seventh checks `erasure`, and the
-//! eighth delivers `at_least_once`.
+//! cursors. The sixth moves a Writer between two `regions`, the seventh checks `erasure`, the
+//! eighth delivers `at_least_once`, and the ninth has `releases` whose handlers fail or lie.
 
 mod admin;
 mod application;
@@ -45,6 +45,7 @@ mod pusher;
 mod reconciler;
 mod recovery_point;
 mod regions;
+mod releases;
 mod replicas;
 mod requests;
 mod retention;
@@ -83,6 +84,7 @@ use self::handovers::HandoverReport;
 pub(crate) use self::plan::{Fault, Scenario};
 pub(crate) use self::regions::RegionEvent;
 use self::regions::RegionEvents;
+use self::releases::ReleaseReport;
 pub(crate) use self::shards::ShardEvent;
 use self::shards::ShardReport;
 pub(crate) use self::sim_env::IncidentCounts;
@@ -276,6 +278,11 @@ pub(crate) fn regions(seed: u64) -> anyhow::Result<RegionEvents> {
 /// Runs the [`mod@stalls`] simulation for this seed.
 pub(crate) fn stalls(seed: u64) -> anyhow::Result<StallReport> {
     run_simulated(seed, Box::pin(stalls::stalls(seed)))
+}
+
+/// Runs the [`mod@releases`] simulation for this seed.
+pub(crate) fn releases(seed: u64) -> anyhow::Result<ReleaseReport> {
+    run_simulated(seed, Box::pin(releases::releases(seed)))
 }
 
 /// Runs the [`mod@handovers`] simulation for this seed.

@@ -38,10 +38,10 @@ spec:
       jsonPath: .status.lagSeconds
       name: Lag-Seconds
       type: integer
-    - description: The number of rejected records that have been parked
-      jsonPath: .status.parkedRecords
-      name: Parked
-      type: integer
+    - description: Delivering, Idle, or the reason why the application receives nothing
+      jsonPath: .status.conditions[?(@.type=='Delivering')].reason
+      name: Delivering
+      type: string
     - jsonPath: .status.conditions[?(@.type=='CaughtUp')].status
       name: Caught-Up
       type: string
@@ -56,11 +56,11 @@ spec:
       name: Reason
       priority: 1
       type: string
-    - description: The reason of the Delivering condition
-      jsonPath: .status.conditions[?(@.type=='Delivering')].reason
-      name: Delivering
+    - description: The number of rejected records that have been parked
+      jsonPath: .status.parkedRecords
+      name: Parked
       priority: 1
-      type: string
+      type: integer
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
@@ -69,9 +69,9 @@ spec:
       openAPIV3Schema:
         description: >-
           A Subscription delivers the records of one or more Streams to an application.
-          Add its name to the pyramid.dev/subscriptions annotation of the application's
-          Pods. The operator then injects a pusher sidecar that calls the application with the
-          records in order.
+          Add its name to the pyramid.dev/subscriptions annotation of the application's Pod
+          template. The operator then injects a pusher sidecar that calls the application
+          with the records in order.
         properties:
           metadata:
             properties:
@@ -474,6 +474,15 @@ spec:
                   protocol: GRPC
                 description: The application endpoint to which records are pushed.
                 properties:
+                  health_path:
+                    description: >-
+                      With AtLeastOnce, the path on this port that is probed with GET. A status from
+                      200 to 399 means that the endpoint works. Defaults to the httpGet probe of its
+                      container. Without either, an open port counts as working.
+                    maxLength: 128
+                    minLength: 1
+                    pattern: ^/[A-Za-z0-9/._~-]*$
+                    type: string
                   path:
                     description: The path of the HTTP handler. Defaults to /.
                     maxLength: 128
@@ -512,6 +521,10 @@ spec:
               rule: "!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, s.name == self.onReject.parkTo.name && s.__namespace__ == self.onReject.parkTo.__namespace__)"
             - message: the number of streams times delivery.shards must be at most 1024
               rule: "!has(self.streams) || self.streams.size() * self.delivery.shards <= 1024"
+            - message: >-
+                target.healthPath needs delivery.guarantee AtLeastOnce; other handlers are
+                probed with a push
+              rule: "!has(self.target.healthPath) || self.delivery.guarantee == 'AtLeastOnce'"
             - message: >-
                 delivery.guarantee AtLeastOnce needs delivery.mode Exclusive and
                 target.protocol HTTP

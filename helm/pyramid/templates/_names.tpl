@@ -61,7 +61,7 @@ values "image".
 {{- if .image.digest -}}
 {{ .root.Values.image.registry }}/{{ .name }}@{{ .image.digest }}
 {{- else -}}
-{{ .root.Values.image.registry }}/{{ .name }}:{{ .image.tag | default .root.Chart.AppVersion }}
+{{ .root.Values.image.registry }}/{{ .name }}:{{ .image.tag | default .root.Values.image.tag | default .root.Chart.AppVersion }}
 {{- end }}
 {{- end }}
 

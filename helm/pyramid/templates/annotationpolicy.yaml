@@ -42,4 +42,58 @@ metadata:
 spec:
   policyName: pyramid-pod-annotations
   validationActions: ["Warn"]
+---
+# Warns about Pyramid annotations that are on a workload, but not on its Pod template.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: pyramid-workload-annotations
+  labels:
+    {{- include "pyramid.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    matchPolicy: Equivalent
+    resourceRules:
+      - apiGroups: ["apps"]
+        apiVersions: ["v1"]
+        operations: ["CREATE", "UPDATE"]
+        resources: ["deployments", "statefulsets", "daemonsets", "replicasets"]
+        scope: Namespaced
+      - apiGroups: ["batch"]
+        apiVersions: ["v1"]
+        operations: ["CREATE", "UPDATE"]
+        resources: ["jobs", "cronjobs"]
+        scope: Namespaced
+    namespaceSelector:
+      {{- include "pyramid.injectedNamespaces" . | nindent 6 }}
+  matchConditions:
+    # Controllers copy annotations to ReplicaSets and Jobs, and no user would see those warnings.
+    - name: has-no-controller
+      expression: >-
+        !object.metadata.?ownerReferences.orValue([]).exists(it, it.?controller.orValue(false))
+  variables:
+    # The workload itself, or the Job template of a CronJob.
+    - name: inner
+      expression: dyn(object).spec.?jobTemplate.orValue(dyn(object))
+    - name: pod
+      expression: variables.inner.spec.template.?metadata.?annotations.orValue({})
+  validations:
+    - expression: >-
+        [dyn(object), variables.inner].map(it, it.?metadata.?annotations.orValue({})).all(own,
+        own.all(name, !name.startsWith('pyramid.dev/') ||
+        name in variables.pod && variables.pod[name] == own[name]))
+      messageExpression: >-
+        'pyramid.dev annotations only work on the Pod template; move them to spec.' +
+        (request.kind.kind == 'CronJob' ? 'jobTemplate.spec.' : '') + 'template.metadata.annotations'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: pyramid-workload-annotations
+  labels:
+    {{- include "pyramid.labels" . | nindent 4 }}
+spec:
+  policyName: pyramid-workload-annotations
+  validationActions: ["Warn"]
 {{- end }}

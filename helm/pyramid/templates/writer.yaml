@@ -33,12 +33,6 @@ spec:
   allowedStreams:
     from: All
   {{- end }}
-  {{- if and (.Capabilities.APIVersions.Has "auto.gke.io/v1") (not (hasKey $spec "resources")) }}
-  # GKE Autopilot refuses a Pod with anti-affinity that requests less CPU.
-  resources:
-    requests: {cpu: 500m, memory: 512Mi}
-    limits: {memory: 1Gi}
-  {{- end }}
   {{- with $spec }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

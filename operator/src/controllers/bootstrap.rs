@@ -27,7 +27,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::render::{
-    IssuerLocation, UnresolvedObjects, WriterInfo, carry_over, render, truncate_to_capacity,
+    IssuerLocation, UnresolvedObjects, WriterInfo, add_without_writer, carry_over, render,
+    truncate_to_capacity,
 };
 use crate::context::Context;
 use crate::controllers::cache::Cache;
@@ -130,10 +131,12 @@ impl BootstrapReconciler {
         }
         let all_subscriptions = cache.stores.subscriptions.state();
         let mut subscriptions: Vec<(&Subscription, WriterName)> = Vec::new();
+        let mut decoded: Vec<&Subscription> = Vec::new();
         for guarded in &all_subscriptions {
             if guarded.namespace().as_deref() != Some(namespace) {
                 continue;
             }
+            decoded.extend(&guarded.0);
             let resolution = guarded
                 .0
                 .as_ref()
@@ -151,17 +154,19 @@ impl BootstrapReconciler {
                 unresolved.subscriptions.insert(guarded.name_any());
             }
             // An ambiguous Subscription stays with the Writer in which it is already declared.
-            let is_published = before.subscriptions.contains_key(&guarded.name_any());
+            let published = before.subscriptions.get(&guarded.name_any());
+            let is_published = published.is_some_and(|route| route.writer.is_some());
             subscriptions.extend(writer.filter(|_| !is_ambiguous || !is_published));
         }
         let map_ref = ObjectRef::<ConfigMap>::new(CONFIG_MAP).within(namespace);
         let existing = cache.stores.bootstraps.get(&map_ref);
-        if streams.is_empty() && subscriptions.is_empty() && existing.is_none() {
+        if streams.is_empty() && decoded.is_empty() && existing.is_none() {
             return Ok(Requeue::OnChange);
         }
         self.throttle.record(namespace, streams.len());
         let mut bootstrap = self.render(&streams, &subscriptions).await?;
         carry_over(&mut bootstrap, &before, &unresolved);
+        add_without_writer(&mut bootstrap, &decoded);
         let bundle = cache.context.trust.borrow().bundle_pem.clone();
         // Space for the trust bundle is always reserved, because no pusher can work without it.
         let bootstrap = truncate_to_capacity(

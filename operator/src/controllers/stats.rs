@@ -6,6 +6,7 @@
 
 pub(super) mod delivery;
 mod subscriptions;
+mod warnings;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -167,7 +167,7 @@ impl<'a> SubscriptionReconciliation<'a> {
         let named = bootstrap
             .as_ref()
             .and_then(|bootstrap| bootstrap.subscriptions.get(&self.name.name));
-        let wanted = writer.and_then(|writer| route(subscription, writer));
+        let wanted = writer.and_then(|writer| route(subscription, Some(writer)));
         let namespace_uid = cache.namespace_uid(&self.name.namespace);
         decide(&SubscriptionObservation {
             subscription,

@@ -23,6 +23,7 @@ mod annotations;
 mod container;
 mod istio;
 mod pod;
+mod probes;
 mod refusal;
 
 use json_patch::jsonptr::PointerBuf;
@@ -223,11 +224,13 @@ fn patch(
     );
     // This comes first, because the sidecar shifts the indexes of the init containers.
     istio::exclude_probe_port(&mut patch, pod);
-    add_sidecar(
-        &mut patch,
-        pod,
-        template.container(requested, grace, pod.runs_as_root)?,
-    );
+    let mut pusher = template.container(requested, grace, pod.runs_as_root)?;
+    if let Some(Value::Array(env)) = pusher.get_mut("env")
+        && !requested.subscriptions.is_empty()
+    {
+        env.extend(probes::variables(pod));
+    }
+    add_sidecar(&mut patch, pod, pusher);
     add_variable(&mut patch, pod);
     patch.append(&["spec", "volumes"], pod.has_volumes, container::volumes());
     let secrets: Vec<Value> = template

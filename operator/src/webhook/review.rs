@@ -590,7 +590,7 @@ mod tests {
                 "status": "Failure",
                 "code": 422,
                 "reason": "Invalid",
-                "message": "annotation pyramid.dev/readiness is \"yes\"; use Local, Connected or \
+                "message": "annotation pyramid.dev/readiness is \"yes\"; use Local, Handler, Connected or \
                     CaughtUp",
             },
         });

@@ -296,6 +296,25 @@ fn one_registry_and_pull_policy_apply_to_all_images() {
 }
 
 #[test]
+fn common_tag_applies_to_images_without_their_own() {
+    let values = json!({"image": {"tag": "1"}, "pusher": {"image": {"tag": "2"}}});
+    let release = Release::with(&values);
+    let operator = &release.operator_pod()["spec"]["containers"][0];
+    assert_eq!(operator["image"], "localhost/pyramid-operator:1");
+    let settings = release.settings();
+    assert_eq!(settings.writer_image, "localhost/pyramid-writer:1");
+    assert_eq!(settings.pusher.image, "localhost/pyramid-pusher:2");
+}
+
+#[test]
+fn condition_of_a_parent_chart_is_accepted() {
+    assert_eq!(
+        Release::with(&json!({"enabled": true})).objects,
+        Release::with(&json!({})).objects
+    );
+}
+
+#[test]
 fn defaults_match_the_crd_and_the_operator() {
     let release = Release::with(&json!({}));
     let settings = release.settings();

@@ -18,6 +18,9 @@ const NAMESPACE: &str = "default";
 const HELM_3: &str = ".tools/helm3";
 const HELM_4: &str = ".tools";
 const UPGRADE: &str = "helm upgrade --install pyramid helm/pyramid -f helm/pyramid/ci/minimal.yaml";
+/// The resources that the installation guide gives for GKE Autopilot.
+const AUTOPILOT_RESOURCES: &str =
+    r#"{"requests": {"cpu": "500m", "memory": "512Mi"}, "limits": {"memory": "1Gi"}}"#;
 /// Leaves a CRD as an earlier release would have installed it.
 const OUTDATE_CRD: &str = r#"kubectl patch crd streams.pyramid.dev --type=json \
     -p '[{"op": "remove", "path": "/spec/versions/0/additionalPrinterColumns"}]'"#;
@@ -176,13 +179,14 @@ async fn chart_works_on_aks_gke_and_openshift() {
     cloud
         .run("kubectl create sa default; kubectl create sa pyramid-self-test")
         .await;
-    cloud
-        .retry("kubectl get securitycontextconstraints,allowlistedworkloads")
-        .await;
+    cloud.retry("kubectl get securitycontextconstraints").await;
     cloud
         .retry("kubectl run x --image=x --dry-run=server 2>&1 | grep platforms")
         .await;
-    let upgrade = format!("{UPGRADE} --set operator.priorityClassName=system-cluster-critical");
+    let upgrade = format!(
+        "{UPGRADE} --set operator.priorityClassName=system-cluster-critical \
+         --set-json 'defaultWriter.spec.resources={AUTOPILOT_RESOURCES}'"
+    );
     cloud.retry(&upgrade).await;
 
     for mut pod in cloud.pods().await {
@@ -230,4 +234,81 @@ async fn release_of_helm_3_can_be_upgraded_and_corrected() {
         cloud.run(OUTDATE_CRD).await;
         cloud.follow_advice(&upgrade).await;
     }
+}
+
+/// Returns a workload with an annotation in the metadata at each of the JSON pointers in `places`.
+fn workload(kind: &str, places: &[&str]) -> Value {
+    let labels = json!({"app": "x"});
+    let pod = json!({"containers": [{"name": "x", "image": "x"}]});
+    let mut spec = json!({"template": {"metadata": {"labels": labels}, "spec": pod}});
+    let version = if kind.ends_with("Job") {
+        spec["template"]["spec"]["restartPolicy"] = json!("Never");
+        "batch/v1"
+    } else {
+        spec["selector"] = json!({"matchLabels": labels});
+        "apps/v1"
+    };
+    if kind == "CronJob" {
+        spec = json!({"schedule": "@daily", "jobTemplate": {"spec": spec}});
+    }
+    let metadata = json!({"name": "x", "annotations": {"team": "shop"}});
+    let mut object =
+        json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec});
+    for place in places {
+        let annotations = &mut object.pointer_mut(place).unwrap()["metadata"]["annotations"];
+        annotations["pyramid.dev/subscriptions"] = json!("mailer");
+    }
+    object
+}
+
+#[tokio::test]
+async fn annotation_outside_the_pod_template_gets_a_warning() {
+    const WARNING: &str = "only work on the Pod template";
+    let cloud = Cloud::start(HELM_4).await;
+    cloud
+        .retry(
+            "helm template helm/pyramid -f helm/pyramid/ci/minimal.yaml -n pyramid-system \
+             -s templates/annotationpolicy.yaml | kubectl apply -f -",
+        )
+        .await;
+    let plain = workload("Deployment", &[]);
+    cloud
+        .run(&format!("echo '{plain}' | kubectl create -f -"))
+        .await;
+    // This also waits until the policy is in effect.
+    let annotate = "kubectl annotate deploy/x pyramid.dev/append=orders --dry-run=server";
+    cloud
+        .retry(&format!("{annotate} 2>&1 | grep '{WARNING}'"))
+        .await;
+    cloud.run("kubectl delete deploy/x").await;
+
+    let check = async |object: Value, is_warned: bool| {
+        let create = format!("echo '{object}' | kubectl create --dry-run=server -f - 2>&1");
+        let output = cloud.run(&create).await;
+        assert_eq!(output.contains(WARNING), is_warned, "{object}: {output}");
+        assert_eq!(output.contains("Warning"), is_warned, "{object}: {output}");
+    };
+    for kind in [
+        "Deployment",
+        "StatefulSet",
+        "DaemonSet",
+        "ReplicaSet",
+        "Job",
+    ] {
+        check(workload(kind, &[""]), true).await;
+        check(workload(kind, &["/spec/template"]), false).await;
+    }
+    check(workload("Deployment", &["", "/spec/template"]), false).await;
+    for (place, is_warned) in [
+        ("", true),
+        ("/spec/jobTemplate", true),
+        ("/spec/jobTemplate/spec/template", false),
+    ] {
+        check(workload("CronJob", &[place]), is_warned).await;
+    }
+    let mut owned = workload("ReplicaSet", &[""]);
+    owned["metadata"]["ownerReferences"] = json!([
+        {"apiVersion": "apps/v1", "kind": "Deployment", "name": "x", "uid": "u", "controller": true}
+    ]);
+    check(owned, false).await;
 }

@@ -1,4 +1,4 @@
-# Imitates OpenShift and GKE Autopilot: an API by which each is recognised, and what each refuses.
+# Imitates OpenShift and GKE Autopilot: the API by which OpenShift is recognised, and what each refuses.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: securitycontextconstraints.security.openshift.io}
@@ -6,15 +6,6 @@ spec:
   group: security.openshift.io
   scope: Cluster
   names: {kind: SecurityContextConstraints, plural: securitycontextconstraints}
-  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
----
-apiVersion: apiextensions.k8s.io/v1
-kind: CustomResourceDefinition
-metadata: {name: allowlistedworkloads.auto.gke.io}
-spec:
-  group: auto.gke.io
-  scope: Cluster
-  names: {kind: AllowlistedWorkload, plural: allowlistedworkloads}
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -1,4 +1,13 @@
 - op: add
+  path: /warnings/0
+  value: >-
+    the pod already has a pusher injected by 0.1.0/9fa46ae6 and keeps it; to use
+    the current version, remove annotation pyramid.dev/injected-by and container
+    pyramid-pusher
+- op: replace
+  path: /pod/metadata/annotations/pyramid.dev~1injected-by
+  value: 0.1.0/9fa46ae6
+- op: add
   path: /pod/metadata/annotations/traffic.sidecar.istio.io~1excludeInboundPorts
   value: "7411"
 - op: remove

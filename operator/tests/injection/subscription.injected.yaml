@@ -10,7 +10,7 @@ pod:
       pyramid.dev/injected: "true"
     annotations:
       pyramid.dev/subscriptions: orders-projector
-      pyramid.dev/injected-by: 0.1.0/9fa46ae6
+      pyramid.dev/injected-by: 0.1.0/a68e778e
       cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: pyramid-identity,pyramid-no-token
   spec:
     containers:
@@ -48,7 +48,7 @@ pod:
       - name: PYRAMID_GRACE_SECONDS
         value: "30"
       - name: PYRAMID_READINESS
-        value: Local
+        value: Handler
       - name: PYRAMID_LOG
         value: info
       ports:

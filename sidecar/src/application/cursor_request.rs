@@ -4,11 +4,15 @@ use std::time::Duration;
 
 use pyramid_protocol::limits::PROBE_OFFSET;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::shard::position_name;
 use pyramid_protocol::{Offset, Position, StreamId};
 
 use crate::application::negotiation::{ProtocolViolation, PushAction, PushSummary, next_step};
 use crate::application::{self, ApplicationClient};
 use crate::subscribed_stream::SubscribedStream;
+
+/// The shard in the name of a cursor that no push stores.
+const IMPOSSIBLE_SHARD: pb::Shard = pb::Shard { index: 0, count: 0 };
 
 /// The application's response to a push without records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +72,24 @@ pub(crate) fn probe(key: &SubscribedStream, stream_id: StreamId) -> pb::PushRequ
     empty(key, Some(position), position)
 }
 
+/// Returns a [`probe`] of a cursor that cannot exist either.
+pub(crate) fn impossible_probe(key: &SubscribedStream, stream_id: StreamId) -> pb::PushRequest {
+    let probe = probe(key, stream_id);
+    let cursor = position_name(&probe.subscription, &probe.stream, Some(IMPOSSIBLE_SHARD));
+    let positions = probe.next.map(|next| (cursor.clone(), next));
+    pb::PushRequest {
+        cursor,
+        positions: positions.into_iter().collect(),
+        ..probe
+    }
+}
+
+/// Returns whether a cursor is that of an [`impossible_probe`].
+pub(crate) fn is_impossible(cursor: &str) -> bool {
+    let pb::Shard { index, count } = IMPOSSIBLE_SHARD;
+    cursor.ends_with(&format!("#{index}/{count}"))
+}
+
 /// Returns the position that the application has stored for a cursor, which may be a split marker. It
 /// creates none. `stream_id` is only sent, so the position may be that of another stream.
 pub(crate) async fn query(
@@ -76,7 +98,16 @@ pub(crate) async fn query(
     stream_id: StreamId,
     timeout: Duration,
 ) -> Result<Option<Position>, Error> {
-    match send(application, probe(key, stream_id), timeout).await? {
+    send_probe(application, probe(key, stream_id), timeout).await
+}
+
+/// Sends a probe, and returns the position in the response. Accepting a probe is an error.
+pub(crate) async fn send_probe(
+    application: &ApplicationClient,
+    probe: pb::PushRequest,
+    timeout: Duration,
+) -> Result<Option<Position>, Error> {
+    match send(application, probe, timeout).await? {
         Reply::Stored(stored) => Ok(stored),
         Reply::Accepted => Err(ProtocolViolation::ProbeAccepted.into()),
     }

@@ -28,7 +28,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
-    DisconnectCounter, Error, InvalidTarget, SEE_LOG, TOO_LARGE, Target, response_with, root_cause,
+    DisconnectCounter, Error, HealthCheck, InvalidTarget, SEE_LOG, TOO_LARGE, Target, root_cause,
 };
 use crate::application::negotiation::{REASON_BYTES_MAX, truncate_reason};
 
@@ -49,6 +49,7 @@ pub(crate) struct HttpClient {
     /// It follows no redirect and uses no proxy.
     client: Client<Connector, Full<Bytes>>,
     uri: Uri,
+    health_check: Option<HealthCheck>,
     connector: Connector,
     counter: DisconnectCounter,
     /// Whether the last post or probe could not connect.
@@ -136,6 +137,7 @@ impl HttpClient {
         Ok(Self {
             client,
             uri: target.to_string().parse().map_err(|_| InvalidTarget)?,
+            health_check: target.health_check.clone(),
             connector,
             counter,
             is_unreachable: Arc::default(),
@@ -163,24 +165,56 @@ impl HttpClient {
                 address: self.url(),
                 deadline,
             })?
-            .map_err(|error| self.classify(&error));
+            .map_err(|error| classify(&self.uri, &error));
         self.set_unreachable(matches!(result, Err(Error::Unreachable { .. })));
         result
     }
 
-    /// Checks that the endpoint accepts connections. It could take any request for an event.
-    pub(crate) async fn probe(&self, deadline: Duration) -> Result<pb::PushResponse, Error> {
+    /// Checks that the endpoint accepts connections and passes its health check, if it has one. Its
+    /// own path gets no request, because it could take any for an event.
+    pub(crate) async fn probe(&self, deadline: Duration) -> Result<(), Error> {
         let Connector { connect, address } = &self.connector;
         let result = timeout(deadline, connect.connect(address)).await;
         let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
         self.set_unreachable(result.is_err());
-        match result {
-            Ok(_) => Ok(response_with(PushResult::Accepted(pb::Accepted::default()))),
-            Err(error) => Err(Error::Unreachable {
-                address: self.url(),
-                message: root_cause(&error),
-            }),
+        // A server with one thread would wait for a request on this connection.
+        result.map(drop).map_err(|error| Error::Unreachable {
+            address: self.url(),
+            message: root_cause(&error),
+        })?;
+        let Some(check) = &self.health_check else {
+            return Ok(());
+        };
+        let result = timeout(deadline, self.check_health(check)).await;
+        result.map_err(|_| Error::RequestTimeout {
+            address: check.uri.to_string(),
+            deadline,
+        })?
+    }
+
+    async fn check_health(&self, check: &HealthCheck) -> Result<(), Error> {
+        let connector = Connector {
+            address: check.address.as_str().into(),
+            ..self.connector.clone()
+        };
+        let client = Client::builder(TokioExecutor::new()).build(connector);
+        let mut request = Request::new(Full::<Bytes>::default());
+        *request.uri_mut() = check.uri.clone();
+        *request.headers_mut() = check.headers.clone();
+        let response = client.request(request).await;
+        let (head, body) = response
+            .map_err(|error| classify(&check.uri, &error))?
+            .into_parts();
+        let message = body_text(&read_excerpt(body).await);
+        if head.status.is_success() || head.status.is_redirection() {
+            return Ok(());
         }
+        Err(Error::Failed {
+            address: check.uri.to_string(),
+            status: status_text(head.status, &message),
+            message,
+            advice: "see the application's log, or set another target.healthPath",
+        })
     }
 
     /// Counts each outage of an endpoint as one restart. A closed connection is none.
@@ -252,29 +286,30 @@ impl HttpClient {
     fn error(&self, error: &(dyn std::error::Error + 'static)) -> Error {
         // Many servers close each connection, so only a failure suggests a new process.
         self.counter.increment();
-        self.classify(error)
+        classify(&self.uri, error)
     }
+}
 
-    fn classify(&self, error: &(dyn std::error::Error + 'static)) -> Error {
-        let address = self.uri.to_string();
-        let cause = error
-            .source()
-            .and_then(|cause| cause.downcast_ref::<hyper::Error>());
-        if cause.is_some_and(hyper::Error::is_parse) {
-            return Error::OtherProtocol {
-                address,
-                expected: "HTTP/1.1",
-            };
-        }
-        let message = root_cause(error);
-        if error
-            .downcast_ref::<legacy::Error>()
-            .is_some_and(legacy::Error::is_connect)
-        {
-            return Error::Unreachable { address, message };
-        }
-        Error::Disconnected { address, message }
+/// Returns why a request to `uri` got no response.
+fn classify(uri: &Uri, error: &(dyn std::error::Error + 'static)) -> Error {
+    let address = uri.to_string();
+    let cause = error
+        .source()
+        .and_then(|cause| cause.downcast_ref::<hyper::Error>());
+    if cause.is_some_and(hyper::Error::is_parse) {
+        return Error::OtherProtocol {
+            address,
+            expected: "HTTP/1.1",
+        };
     }
+    let message = root_cause(error);
+    if error
+        .downcast_ref::<legacy::Error>()
+        .is_some_and(legacy::Error::is_connect)
+    {
+        return Error::Unreachable { address, message };
+    }
+    Error::Disconnected { address, message }
 }
 
 /// Returns the start of a body, which may be huge, slow or broken.

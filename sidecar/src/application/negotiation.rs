@@ -185,7 +185,7 @@ pub(crate) enum ProtocolViolation {
     /// `Accepted` is the response to a base that no application has stored.
     #[error(
         "the application accepted a push although it has not stored its `base`; compare `base` \
-         with the position under `cursor`"
+         with the position under `cursor`, or use the guarantee AtLeastOnce if it has no database"
     )]
     ProbeAccepted,
 }

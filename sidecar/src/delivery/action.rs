@@ -83,6 +83,8 @@ pub(super) enum Action {
     Probe(Position),
     /// Finds the shard's position, and splits that of an ancestor if there is none yet.
     Resolve,
+    /// Queries the position, to find out whether the application has stored what it has accepted.
+    Verify,
     /// Checks that the position of the whole stream is still a split marker.
     CheckMarker,
     /// Takes all shards into the stream's current epoch.
@@ -114,6 +116,7 @@ impl Action {
             Self::Send { .. }
             | Self::BackOff(_)
             | Self::Resolve
+            | Self::Verify
             | Self::CheckMarker
             | Self::PassGate(_)
             | Self::Survey(..) => WaitCause::Application,
@@ -141,6 +144,7 @@ pub(super) enum Event {
     Fetched(Purpose, StreamView),
     Probed(Probe),
     Resolved(Result<Position, ShardFault>),
+    Verified(Result<Option<Position>, String>),
     MarkerChecked {
         is_missing: bool,
     },
@@ -231,8 +235,15 @@ pub(super) enum Effect {
     Halted {
         is_shared: bool,
     },
+    /// The application has stored records, as far as is known.
+    RecordsAccepted,
     /// The application has this position instead of the expected one.
     Mismatch(Option<Position>),
+    /// The application has an earlier position than the one that it has accepted.
+    WentBack {
+        from: Position,
+        to: Position,
+    },
     Skipped {
         records: u64,
         before: Position,

@@ -4,8 +4,9 @@
 //! An error or a timeout of a push may be caused by its records, so it proves nothing. Whenever no
 //! push has succeeded for a while, the application is probed instead. A probe is a push without
 //! records from a position that cannot exist, so it passes through the handler and its database,
-//! and changes nothing. The probe of an at-least-once subscription only connects.
+//! and changes nothing. An at-least-once endpoint gets its health check instead.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -17,14 +18,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::application::cursor_request;
+use crate::application::cursor_request::{self, send_probe};
 use crate::application::{self, ApplicationClient, SendResult};
 use crate::delivery::settings::{ReceivedAssignment, StreamSettings, unsupported_reason};
 use crate::metrics::Metrics;
 use crate::subscribed_stream::SubscribedStream;
 
-/// An application is down after an outage of this length.
-const OUTAGE_MAX: Duration = Duration::from_secs(15);
+/// Work moves away from an application that has failed for this long, either in all requests or in
+/// the pushes of one stream.
+pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(15);
 /// An application is healthy once it has responded for as long as its outage, within these bounds.
 const RECOVERY_MIN: Duration = Duration::from_secs(3);
 const RECOVERY_MAX: Duration = Duration::from_secs(10);
@@ -98,6 +100,7 @@ pub(crate) struct HealthMonitor {
     /// Whether this Pod can deliver none of its streams. It then counts as down, so that its leases
     /// move to Pods that still have the permission.
     reads_nothing: Arc<AtomicBool>,
+    has_accepted_records: Arc<AtomicBool>,
     /// Whether the current outage has been logged.
     is_logged: Arc<AtomicBool>,
     metrics: Metrics,
@@ -111,6 +114,7 @@ impl HealthMonitor {
             subscription,
             history: Arc::default(),
             reads_nothing: Arc::default(),
+            has_accepted_records: Arc::default(),
             is_logged: Arc::default(),
             metrics,
             stop,
@@ -128,26 +132,35 @@ impl HealthMonitor {
         })
     }
 
+    pub(crate) fn has_accepted_records(&self) -> bool {
+        self.has_accepted_records.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_accepted_records(&self) {
+        self.has_accepted_records.store(true, Ordering::Relaxed);
+    }
+
     /// Records the result of a stream's push, unless it may be caused by the records.
     pub(crate) fn record_push(&self, result: &SendResult) {
         use application::Error::{Disconnected, Unreachable};
-        if is_ready(result) || matches!(result, Err(Unreachable { .. } | Disconnected { .. })) {
-            self.record(result);
+        match result {
+            Err(error @ (Unreachable { .. } | Disconnected { .. })) => self.record(Some(error)),
+            Ok(response) if is_ready(response) => self.record(None),
+            Ok(_) | Err(_) => {}
         }
     }
 
-    fn record(&self, result: &SendResult) {
+    fn record(&self, error: Option<&dyn Error>) {
         let health = {
             let mut history = self.history.lock();
             let now = Instant::now();
-            let after = History::after(*history, is_ready(result), now);
+            let after = History::after(*history, error.is_none(), now);
             history.insert(after).health(now)
         };
         let subscription = &*self.subscription;
-        if health == ApplicationHealth::Down && !self.is_logged.swap(true, Ordering::Relaxed) {
-            let cause = result
-                .as_ref()
-                .map_or_else(ToString::to_string, |_| "it is not ready".into());
+        if let Some(cause) = error.filter(|_| health == ApplicationHealth::Down)
+            && !self.is_logged.swap(true, Ordering::Relaxed)
+        {
             tracing::warn!(
                 subscription,
                 "the application is down, so other Pods get its streams: {cause}"
@@ -198,13 +211,16 @@ impl HealthMonitor {
                     .is_none_or(|it| it.needs_probe(Instant::now()));
                 if is_due {
                     let result = match endpoint {
-                        Some(endpoint) => endpoint.probe(timeout).await,
-                        None => application.push(request, timeout).await,
+                        Some(endpoint) => endpoint.probe(timeout).await.map_err(Into::into),
+                        None => send_probe(&application, request, timeout).await.map(drop),
                     };
-                    if let Err(error) = &result {
+                    match &result {
+                        Ok(()) => self.record(None),
+                        Err(error) => self.record(Some(error)),
+                    }
+                    if let Err(cursor_request::Error::Application(error)) = &result {
                         self.metrics.push_failures.inc(error.into());
                     }
-                    self.record(&result);
                     turn += 1;
                 }
                 sleep(PROBE_INTERVAL).await;
@@ -215,12 +231,9 @@ impl HealthMonitor {
 }
 
 /// Returns whether the application has responded with anything but `NotReady`.
-fn is_ready(result: &SendResult) -> bool {
-    let response = result
-        .as_ref()
-        .ok()
-        .and_then(|response| response.result.as_ref());
-    response.is_some_and(|it| !matches!(it, push_response::Result::NotReady(_)))
+fn is_ready(response: &pb::PushResponse) -> bool {
+    let result = response.result.as_ref();
+    result.is_some_and(|it| !matches!(it, push_response::Result::NotReady(_)))
 }
 
 /// Returns a probe and its timeout, or `None` if this assignment needs no probes.

@@ -50,7 +50,7 @@ impl WorkerContext {
         match self.reads.context().client.get_stream(request).await {
             Ok(info) => StreamView::try_from(&info).map_err(|no_id| no_id.to_string()),
             Err(connection::Error::Refused(refusal)) => {
-                Err(format!("the Writer refused: {}", refusal.message))
+                Err(format!("query the Writer: {}", refusal.message))
             }
             Err(error) => Err(error.to_string()),
         }

@@ -139,6 +139,7 @@ impl Executor {
                 let found = Box::pin(self.group.resolve()).await;
                 found.map_or_else(Event::Failed, Event::Resolved)
             }
+            Action::Verify => Event::Verified(Box::pin(self.group.query_own()).await),
             // The position check that follows reports any failure.
             Action::CheckMarker => Event::MarkerChecked {
                 is_missing: Box::pin(self.group.finds_marker()).await == Ok(false),

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use self::status::{Activity, Progress};
 use super::action::{Action, Effect, Event, Inputs, Purpose, Rejection, Signals, Slot};
+use super::claims::Claims;
 use super::halt::{Halt, HaltReason};
 use super::parking::OmissionTracker;
 use super::position_checks::CheckCause;
@@ -57,6 +58,9 @@ pub(super) struct Delivery {
     needs_check: Option<CheckCause>,
     /// When the last push ended.
     pushed_at: Instant,
+    claims: Claims,
+    /// Whether the delivery has waited for an assignment with more shards since it last had a position.
+    has_awaited_raise: bool,
     size: PushSize,
     failures: Failures,
     omissions: OmissionTracker,
@@ -134,6 +138,8 @@ impl Delivery {
             follow_up: None,
             needs_check: Some(CheckCause::Event),
             pushed_at: inputs.now,
+            claims: Claims::default(),
+            has_awaited_raise: false,
             size: PushSize::new(),
             failures: Failures::NONE,
             omissions: OmissionTracker::default(),
@@ -154,6 +160,9 @@ impl Delivery {
         }
         if let Some(action) = follow_up {
             return action;
+        }
+        if self.claims.pending.is_some() {
+            return Action::Verify;
         }
         if self.needs_retry_slot() && !inputs.has_retry_slot {
             return Action::Acquire(Slot::Retry);
@@ -180,6 +189,7 @@ impl Delivery {
             Event::Failed(error) => Some(self.back_off(error, inputs)),
             Event::Fetched(purpose, stream) => self.handle_stream(purpose, stream, inputs),
             Event::Resolved(found) => self.handle_resolved(found, inputs),
+            Event::Verified(actual) => self.handle_verified(actual, inputs),
             Event::MarkerChecked { is_missing } => self.handle_marker(is_missing),
             Event::Gate(stream, gate) => self.handle_gate(stream, gate, inputs),
             Event::Reserved(push) => Some(Action::Acquire(Slot::Push(push))),
@@ -291,6 +301,8 @@ impl Delivery {
         if !latest.is_reconfigured(&before) {
             return;
         }
+        // The next push finds the position, as it does after a lost response.
+        self.claims.pending = None;
         // A rejection from before a retry must not halt the stream after it.
         self.take_unparked();
         if latest.archived_only != before.archived_only {
@@ -361,6 +373,7 @@ impl Delivery {
 
     fn suspend(&mut self) -> Action {
         self.failures = Failures::NONE;
+        self.claims = Claims::default();
         self.needs_check = Some(CheckCause::Event);
         self.progress.activity = Activity::Asking;
         Action::Suspend

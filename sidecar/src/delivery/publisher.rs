@@ -81,6 +81,16 @@ impl Publisher {
                     tracing::error!(%stream, subscription, "stream halted: {message}");
                 }
             }
+            Effect::RecordsAccepted => self.shared.application_health.record_accepted_records(),
+            Effect::WentBack { from, to } => {
+                if self.admit(&format!("{} went back", stream.stream)) {
+                    tracing::warn!(
+                        %stream, subscription,
+                        "the application has accepted {from}, but is at {to}; resuming there. \
+                         Unless its database was restored, it responds without a commit"
+                    );
+                }
+            }
             Effect::Mismatch(actual) => self.log_mismatch(actual),
             Effect::Skipped { records, before } => {
                 metrics.skipped_records.inc_by(records);

@@ -14,13 +14,12 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use pyramid_client::read::{self, ReadEvent};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::shard::position_name;
 use pyramid_protocol::{Offset, Position, Shard, ShardCount, StreamId};
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::application::cursor_request::{self, Reply};
-use crate::application::negotiation::StreamView;
+use crate::application::negotiation::{ProtocolViolation, StreamView};
 use crate::application::{self, ApplicationClient};
 use crate::delivery::archive::ARCHIVE_IS_LATE;
 use crate::delivery::context::WorkerContext;
@@ -31,9 +30,6 @@ use crate::subscribed_stream::SubscribedStream;
 
 /// The number of steps after which a search backs off. One without a race needs fewer than 32.
 const SEARCH_STEPS_MAX: usize = 64;
-
-/// The shard in the name of a cursor that no push stores.
-const IMPOSSIBLE_SHARD: pb::Shard = pb::Shard { index: 0, count: 0 };
 
 /// The positions of all shards, in the order of their indexes.
 pub(crate) type Survey = Result<Vec<Position>, ShardFault>;
@@ -178,6 +174,14 @@ impl GroupClient {
         Ok(self.group.explain(self.key.cursor.shard, found))
     }
 
+    /// Returns the position of the worker's own cursor, without following split markers.
+    pub(crate) async fn query_own(&self) -> Result<Option<Position>, String> {
+        match self.query(self.key.cursor.shard, self.stream_id()?).await? {
+            Reply::Stored(stored) => Ok(stored),
+            Reply::Accepted => Err(ProtocolViolation::ProbeAccepted.to_string()),
+        }
+    }
+
     /// Returns whether the position of the whole stream is still a split marker.
     pub(crate) async fn finds_marker(&self) -> Result<bool, String> {
         let reply = self.query(Shard::WHOLE, self.stream_id()?).await?;
@@ -302,7 +306,10 @@ impl GroupClient {
                     }
                     reply => reply?,
                 },
-                Step::TestHandler { .. } => self.send(self.impossible_probe(stream_id)).await?,
+                Step::TestHandler { .. } => {
+                    let probe = cursor_request::impossible_probe(&self.key, stream_id);
+                    self.send(probe).await?
+                }
                 Step::TestLeaf => self.query(leaf, stream_id).await?,
                 Step::Start => self.start().await?,
                 Step::Split { parent, at } => {
@@ -320,7 +327,9 @@ impl GroupClient {
             self.group
                 .update(generation, |cache| cache.markers.extend(resolver.markers()));
         }
-        Err("the application's position keeps changing, so it cannot be split yet".to_owned())
+        let error = "the application's position keeps changing or is not stored, so it cannot be \
+                     split yet; check that the handler commits";
+        Err(error.to_owned())
     }
 
     /// Waits until no other worker queries or splits `parent`, and reports what that one finds.
@@ -357,21 +366,6 @@ impl GroupClient {
     fn stream_id(&self) -> Result<StreamId, &'static str> {
         StreamId::new(self.settings.borrow().stream_id)
             .ok_or("the Writer assigned a stream with an invalid id")
-    }
-
-    fn impossible_probe(&self, stream_id: StreamId) -> pb::PushRequest {
-        let probe = cursor_request::probe(&self.key, stream_id);
-        let cursor = position_name(&probe.subscription, &probe.stream, Some(IMPOSSIBLE_SHARD));
-        let positions = probe
-            .next
-            .map(|next| (cursor.clone(), next))
-            .into_iter()
-            .collect();
-        pb::PushRequest {
-            cursor,
-            positions,
-            ..probe
-        }
     }
 
     async fn start(&self) -> Result<Reply, String> {
@@ -453,7 +447,7 @@ impl GroupClient {
                 Ok(None)
             }
             RefusalAction::Halt(_) | RefusalAction::QueryLeader | RefusalAction::Retry => {
-                Err(format!("the Writer refused: {}", refusal.message))
+                Err(format!("read from the Writer: {}", refusal.message))
             }
         }
     }

@@ -1,8 +1,10 @@
 //! The settings of a pusher in a pod, which the injector writes into its container.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
+
+use pyramid_protocol::bootstrap::ContainerProbe;
 
 use crate::config::{DEFAULT_PUSHES_MAX, LOCAL_LISTEN, SUBSCRIPTIONS_MAX};
 use crate::health::Readiness;
@@ -78,8 +80,16 @@ pub struct Args {
     grace_seconds: u32,
 
     /// Condition under which the pod reports ready.
-    #[arg(long, env = "PYRAMID_READINESS", default_value = "Local")]
+    #[arg(long, env = "PYRAMID_READINESS", default_value = "Handler")]
     readiness: Readiness,
+
+    /// IP address of the pod, at which the probes of its containers are sent.
+    #[arg(long, env = "PYRAMID_POD_IP", default_value = "127.0.0.1")]
+    pod_ip: IpAddr,
+
+    /// JSON list of the HTTP probes of the pod's containers.
+    #[arg(long, env = "PYRAMID_CONTAINER_PROBES", default_value = "[]")]
+    container_probes: String,
 }
 
 /// The validated settings of a pusher in a pod.
@@ -103,6 +113,10 @@ pub struct Config {
     pub ops: SocketAddr,
     /// The condition under which the pod reports ready.
     pub readiness: Readiness,
+    /// The pod's IP address.
+    pub pod_ip: IpAddr,
+    /// The default health checks of at-least-once endpoints.
+    pub container_probes: Vec<ContainerProbe>,
     /// The directory with the bootstrap configuration.
     pub bootstrap: PathBuf,
     /// The path of the service account token.
@@ -166,6 +180,9 @@ pub enum Error {
     /// The `Local` service has no authentication, so other pods must not reach it.
     #[error("--local-listen {address} is not a loopback address")]
     NotLoopback { address: SocketAddr },
+    /// The list of probes is invalid. The injector sets it.
+    #[error("invalid PYRAMID_CONTAINER_PROBES: {error}")]
+    ContainerProbes { error: String },
 }
 
 impl TryFrom<Args> for Config {
@@ -190,6 +207,10 @@ impl TryFrom<Args> for Config {
         if let Some(text) = append.iter().find(|stream| !is_stream_name(stream)) {
             return Err(Error::Append { text: text.clone() });
         }
+        let container_probes = serde_json::from_str(&args.container_probes).map_err(|error| {
+            let error = error.to_string();
+            Error::ContainerProbes { error }
+        })?;
         let grace = Duration::from_secs(args.grace_seconds.into());
         let timing = config::Timing {
             graceful_stop: graceful_stop::push_wait_at_stop(grace),
@@ -205,6 +226,8 @@ impl TryFrom<Args> for Config {
             kafka: args.kafka,
             ops: args.ops_listen,
             readiness: args.readiness,
+            pod_ip: args.pod_ip,
+            container_probes,
             bootstrap: args.bootstrap,
             token: args.token,
             identity: args.identity_dir,
@@ -279,7 +302,9 @@ mod tests {
             local: "127.0.0.1:7410".parse().unwrap(),
             kafka: None,
             ops: "[::]:7411".parse().unwrap(),
-            readiness: Readiness::Local,
+            readiness: Readiness::Handler,
+            pod_ip: [127, 0, 0, 1].into(),
+            container_probes: Vec::new(),
             bootstrap: "/etc/pyramid/bootstrap".into(),
             token: "/var/run/pyramid/token/token".into(),
             identity: "/var/run/pyramid/identity".into(),

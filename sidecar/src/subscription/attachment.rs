@@ -309,6 +309,7 @@ impl AttachmentTask {
             streams,
             health: self.application_health.health().into(),
             append_error,
+            has_accepted_records: self.application_health.has_accepted_records(),
         }));
         permit.send(pb::AttachRequest { message });
         Some(version)

@@ -39,6 +39,7 @@ async fn start(shards: u32, leased: &[&str]) -> (FakeWriter, FakeApplication, Te
         )
     };
     wait_for_state(&writer, &last, PushState::Standby).await;
+    crate::ops::wait_for_response(&pusher, "/readyz", (200, "ok\n")).await;
     (writer, application, pusher)
 }
 

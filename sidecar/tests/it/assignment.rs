@@ -505,10 +505,11 @@ async fn broadcast_and_paused_subscriptions_are_not_probed() {
     sleep(Duration::from_secs(10)).await;
     change_exclusive(&writer, |assignment| assignment.paused = true);
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(application.inspect(|state| state.probes), 0);
+    // One is for readiness, and the others verify the first position and the first records.
+    assert_eq!(application.inspect(|state| state.probes), 3);
     change_exclusive(&writer, |assignment| assignment.paused = false);
     application
-        .wait_for("a probe", |state| state.probes > 0)
+        .wait_for("a probe", |state| state.probes > 3)
         .await;
     pusher.stop().await;
 }

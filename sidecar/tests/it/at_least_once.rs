@@ -184,8 +184,8 @@ async fn failing_stores_stop_delivery_and_blame_no_record() {
     test.replay(0);
     writer.change(|it| it.positions.refuse_stores = Some(refusal(Reason::Denied)));
     let _pusher = test.start().await;
-    let report = wait_for_report(writer, "a", "retries", |it| it.retrying_ms > 5000).await;
-    assert_eq!((report.push_records, report.record_fails), (0, false));
+    let report = wait_for_report(writer, "a", "retries", |it| it.retrying_ms > 15_000).await;
+    assert_eq!((report.keeps_failing, report.record_fails), (false, false));
     test.assert_received(0..UNSTORED_RECORDS_MAX);
     writer.change(|it| it.positions.refuse_stores = None);
     test.wait_for_stored(u64::from(UNSTORED_RECORDS_MAX) + 1)

@@ -156,7 +156,14 @@ async fn skip_is_suggested_if_a_record_breaks_the_connection() {
     let handler = async |Json(push): Json<Value>| {
         // The panic ends the task of the connection, which closes it.
         assert_eq!(push["records"], json!([]), "the handler throws");
-        Json(json!({"position": push["next"]}))
+        // No record is ever stored, so the position stays at the start.
+        let start = "1:1:0";
+        let status = if push["base"] == start {
+            StatusCode::OK
+        } else {
+            StatusCode::CONFLICT
+        };
+        (status, Json(json!({"position": start})))
     };
     let router = Router::new().route("/", post(handler));
     let mut server = JoinSet::new();

@@ -27,6 +27,7 @@ mod many_streams;
 mod ops;
 mod parking;
 mod pod;
+mod readiness;
 mod relay;
 mod request_limit;
 mod shards;

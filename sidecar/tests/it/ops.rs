@@ -138,19 +138,24 @@ async fn pod_beyond_the_limit_shows_the_refusal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn connected_mode_ignores_an_unreachable_application() {
-    let writer = writer_with_stream().await;
-    let mut application = FakeApplication::start().await;
-    application.stop().await;
-    let pusher = start(Readiness::Connected, &writer, &application).await;
-    assert_started(&pusher).await;
-    wait_for_response(&pusher, "/readyz", OK_RESPONSE).await;
-    let caught_up = start(Readiness::CaughtUp, &writer, &application).await;
-    wait_for_response(&caught_up, "/readyz", LAGGING_RESPONSE).await;
-    application.restart().await;
-    wait_for_response(&caught_up, "/readyz", OK_RESPONSE).await;
-    caught_up.stop().await;
-    pusher.stop().await;
+async fn stricter_modes_wait_for_the_handler_too() {
+    let unreachable = "no: 1 of 1 handlers have not passed a probe: the application cannot be \
+                       reached; see the pusher's log\n";
+    for readiness in [
+        Readiness::Handler,
+        Readiness::Connected,
+        Readiness::CaughtUp,
+    ] {
+        let writer = writer_with_stream().await;
+        let mut application = FakeApplication::start().await;
+        application.stop().await;
+        let pusher = start(readiness, &writer, &application).await;
+        assert_started(&pusher).await;
+        wait_for_response(&pusher, "/readyz", (503, unreachable)).await;
+        application.restart().await;
+        wait_for_response(&pusher, "/readyz", OK_RESPONSE).await;
+        pusher.stop().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! Tests a pusher in a pod, which discovers its configuration at runtime.
 
-mod test_env;
+pub(crate) mod test_env;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

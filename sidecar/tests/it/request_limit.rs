@@ -12,7 +12,7 @@ use pyramid_client::fake_network::{ANY_PORT, listen};
 use pyramid_client::fake_writer::{FakeWriter, SharedState};
 use pyramid_protocol::pb::v1::PushState;
 use pyramid_pusher::application::Target;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::task::JoinSet;
 
 use crate::http::{PipeListener, start_pusher};
@@ -24,6 +24,7 @@ const REQUEST_BYTES_MAX: usize = 100_000;
 struct Counts {
     records: usize,
     refusals: usize,
+    positions: Map<String, Value>,
 }
 
 impl Counts {
@@ -33,6 +34,12 @@ impl Counts {
             return refusal.into_response();
         }
         let push: Value = serde_json::from_slice(body).unwrap();
+        let stored = self.positions.get(push["cursor"].as_str().unwrap());
+        if stored.unwrap_or(&Value::Null) != &push["base"] {
+            return (StatusCode::CONFLICT, Json(json!({"position": stored}))).into_response();
+        }
+        self.positions
+            .extend(push["positions"].as_object().unwrap().clone());
         self.records += push["records"].as_array().unwrap().len();
         Json(json!({"position": push["next"]})).into_response()
     }

@@ -164,7 +164,11 @@ impl AccountCredentials {
                 Ok(_) => return Ok(()),
                 Err(error) => error,
             };
-            if attempt == ISSUE_ATTEMPTS || !matches!(error, IssuerError::Refused { .. }) {
+            let may_retry = matches!(
+                error,
+                IssuerError::Refused { .. } | IssuerError::Unreachable { .. }
+            );
+            if attempt == ISSUE_ATTEMPTS || !may_retry {
                 return Err(self.explain(error));
             }
             attempt += 1;

@@ -90,7 +90,7 @@ function advice(it) {
       it.park_to && command("stream read", [it.park_to], { output: "json" })];
   }
   const texts = {
-    NO_PUSHER: "No pusher is attached. On Kubernetes, start the application. Elsewhere, start a pusher, or pass --subscribe to `pyramid dev` again.",
+    NO_PUSHER: "No pusher is attached. On Kubernetes, check that the Pods run, and that the annotation pyramid.dev/subscriptions of the Pod template names the Subscription. Elsewhere, start a pusher, or pass --subscribe to `pyramid dev` again.",
     DELIVERING: isLagging(it) && "The application is replaying, or is slower than the producers. To speed it up, add shards, or see docs/guides/scale-a-consumer.md#a-slow-handler.",
   };
   return [loss, h("p", texts[it.state] || it.message), command("sub status", name)];

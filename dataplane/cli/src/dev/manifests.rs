@@ -16,7 +16,7 @@ use pyramid_crds::{GROUP, Stream, Subscription, VERSION, quantity};
 use pyramid_protocol::ShardCount;
 use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_pusher::application::{PushLimits, Target};
+use pyramid_pusher::application::{HealthCheck, PushLimits, Target};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -505,9 +505,14 @@ fn target(object: &Subscription) -> anyhow::Result<Target> {
         push_records_max: limit("delivery.maxPushRecords", delivery.max_push_records)?,
         push_bytes_max: limit("delivery.maxPushBytes", delivery.max_push_bytes)?,
     };
+    let parsed: Target = text.parse().ok().context("invalid target.path")?;
+    let health_check = target.health_path.as_ref().map(|path| {
+        HealthCheck::new(&parsed.address, path, &[]).context("invalid target.healthPath")
+    });
     Ok(Target {
+        health_check: health_check.transpose()?,
         limits,
-        ..text.parse().ok().context("invalid target.path")?
+        ..parsed
     })
 }
 

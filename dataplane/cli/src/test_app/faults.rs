@@ -12,7 +12,9 @@ use pyramid_pusher::application::Error;
 use pyramid_runtime::{Clock, SystemClock};
 use tokio::time::{Instant, sleep};
 
-use super::probe::{CheckResult, Failure, Probe, Reply, TestStream, Verdict, position};
+use super::probe::{
+    CheckResult, Failure, Probe, Reply, TestStream, Verdict, moved_by_refusal, position,
+};
 use super::setup::{Setup, shell};
 
 /// The length of a cursor that exceeds MySQL's limit for a key, which is 3,072 bytes.
@@ -64,25 +66,29 @@ async fn send_faulty(
     stream: &mut TestStream,
     push: pb::PushRequest,
 ) -> Result<Option<PushResult>, Failure> {
-    let result = match probe.client.push(push, probe.timeout).await {
+    let what = format!("a push with {fault}");
+    let result = match probe.client.push(push.clone(), probe.timeout).await {
         Ok(response) => response.result,
         Err(Error::Timeout { .. }) => return Err(probe.timed_out()),
         Err(_) => None,
     };
     if let Some(PushResult::Accepted(pb::Accepted { next: Some(next) })) = &result {
+        probe.confirm(&what, &push, *next).await?;
         probe.record_accepted(stream, *next);
+        return Ok(result);
     }
-    let what = format!("a query after a push with {fault}");
-    let expected = Reply::WrongOffset(Some(stream.at));
+    // Unlike a query, this check waits for a commit that follows the response.
+    let check = probe.empty(stream, Some(stream.at), stream.at);
+    let asked = format!("a position check after {what}");
     // The application may have crashed, and be restarted by a supervisor.
     let is_restarting = |error: &Error| !matches!(error, Error::Failed { .. });
     let reply = probe
-        .send_to(&probe.client, &what, &probe.query(stream), is_restarting)
+        .send_to(&probe.client, &asked, &check, is_restarting)
         .await?;
-    if reply != expected {
-        return Err(probe.mismatch(&what, expected, reply));
+    match reply {
+        Reply::Accepted(_) => Ok(result),
+        Reply::WrongOffset(stored) => Err(moved_by_refusal(&what, stored)),
     }
-    Ok(result)
 }
 
 /// Queries the position during a push. As soon as it has moved, its records must be counted.
@@ -93,8 +99,9 @@ async fn watch_push(probe: &mut Probe, setup: &Setup, records: u64) -> Result<()
     let has_ended = Cell::new(false);
     let pushing = async {
         // The push may exceed the application's limit on the size of a request.
-        drop(probe.client.push(push, probe.timeout).await);
+        let response = probe.client.push(push.clone(), probe.timeout).await;
         has_ended.set(true);
+        response.ok().and_then(|it| it.result)
     };
     let watching = async {
         let stored = wait_for_move(probe, &stream, &has_ended).await;
@@ -105,11 +112,21 @@ async fn watch_push(probe: &mut Probe, setup: &Setup, records: u64) -> Result<()
             Some(_) | None => Ok(()),
         }
     };
-    let ((), watched) = tokio::join!(pushing, watching);
+    let (result, watched) = tokio::join!(pushing, watching);
     watched?;
+    let what = format!("a push of {records} records");
+    if let Some(PushResult::Accepted(pb::Accepted { next: Some(next) })) = &result {
+        probe.confirm(&what, &push, *next).await?;
+    }
     // If the push is still under way, either it or this one is refused.
     let fence = probe.empty(&stream, Some(stream.at), position(records));
     if let Reply::WrongOffset(Some(stored)) = probe.send("a push without records", &fence).await? {
+        if matches!(
+            result,
+            Some(PushResult::NotReady(_) | PushResult::Rejected(_))
+        ) {
+            return Err(moved_by_refusal(&what, Some(stored)));
+        }
         probe.record_accepted(&mut stream, stored);
     }
     Ok(())
@@ -171,6 +188,22 @@ pub(super) async fn rejection(probe: &mut Probe, setup: &Setup) -> CheckResult {
     Ok(Verdict::NotChecked(advice.to_owned()))
 }
 
+/// Pushes a sample again at the next offset, which violates any unique key on the records. The
+/// application may apply, ignore or refuse it.
+pub(super) async fn duplicate(probe: &mut Probe, setup: &Setup) -> CheckResult {
+    let mut stream = probe.started_stream(1).await?;
+    let counted_before = setup.count().await?;
+    let accepted_before = probe.accepted_records;
+    probe.repeat_sample();
+    let push = probe.records(&stream, stream.at, 1)?;
+    send_faulty(probe, "a copy of the last record", &mut stream, push).await?;
+    if setup.count_since(counted_before).await? == Some(0) {
+        probe.accepted_records = accepted_before;
+    }
+    probe.advance(&mut stream, 1).await?;
+    Ok(Verdict::Pass)
+}
+
 /// Lets pushes time out at the second instance, and retries them at the first. The database may end
 /// the transaction too, which leaves any records that were written outside of it.
 pub(super) async fn cancellations(probe: &mut Probe) -> CheckResult {
@@ -182,6 +215,11 @@ pub(super) async fn cancellations(probe: &mut Probe) -> CheckResult {
         probe.settle(&mut stream, &push).await?;
     }
     probe.expect_position(&stream).await?;
+    survival(probe).await
+}
+
+pub(super) async fn survival(probe: &mut Probe) -> CheckResult {
+    probe.expect_alive().await?;
     Ok(Verdict::Pass)
 }
 
@@ -217,7 +255,8 @@ pub(super) async fn restart(probe: &mut Probe, command: Option<&str>) -> CheckRe
     if !status.success() {
         return Err(anyhow!("the command of --restart failed with {status}").into());
     }
-    probe.settle(&mut stream, &push).await?;
+    let settled = probe.settle(&mut stream, &push).await;
+    settled.map_err(Failure::while_starting)?;
     probe.expect_position(&stream).await?;
     let advice = "the application kept responding; pass a --restart that kills the first target";
     Ok(if has_seen_outage {

@@ -46,6 +46,8 @@ pub(super) enum Failure {
     Broken(String),
     /// The application did not accept the ordinary pushes that prepare the rule.
     Unprepared(String),
+    /// An instance no longer listens. The error names its address.
+    Died(Error),
     /// No rule can be checked.
     Fatal(anyhow::Error),
 }
@@ -61,7 +63,15 @@ impl Failure {
     pub(super) fn unprepared(self) -> Self {
         match self {
             Self::Broken(detail) => Self::Unprepared(detail),
-            Self::Unprepared(_) | Self::Fatal(_) => self,
+            Self::Unprepared(_) | Self::Died(_) | Self::Fatal(_) => self,
+        }
+    }
+
+    /// Blames the setup for an instance that does not listen, because it may never have started.
+    pub(super) fn while_starting(self) -> Self {
+        match self {
+            Self::Died(error) => Self::Fatal(anyhow!(error)),
+            Self::Broken(_) | Self::Unprepared(_) | Self::Fatal(_) => self,
         }
     }
 }
@@ -101,6 +111,8 @@ pub(super) struct Probe {
     pub(super) client: ApplicationClient,
     /// A client of the second instance or, without one, another client of the first.
     pub(super) second_client: ApplicationClient,
+    /// Whether a second instance is known to share the database, so that it confirms pushes too.
+    pub(super) has_shared_database: bool,
     /// Clients of both instances in turn.
     rivals: Vec<ApplicationClient>,
     is_http: bool,
@@ -138,6 +150,7 @@ impl Probe {
         Ok(Self {
             client: client(target)?,
             second_client: client(second_target)?,
+            has_shared_database: false,
             rivals: rivals.map(client).collect::<Result<_, _>>()?,
             is_http: target.http_path.is_some(),
             samples,
@@ -249,6 +262,11 @@ impl Probe {
         Ok(push)
     }
 
+    /// Makes the next sample a copy of the last one, with the same key and the same `{i}`.
+    pub(super) fn repeat_sample(&mut self) {
+        self.record_count = self.record_count.saturating_sub(1);
+    }
+
     /// Returns the next sample. In a shard, it has a key of that shard: its own if possible.
     fn sample(&mut self, shard: Shard) -> pb::Record {
         let is_in_shard = |key: &[u8]| shard.contains(KeyHash::of(key));
@@ -311,6 +329,10 @@ impl Probe {
                             }) =>
                 {
                     stream.at = at;
+                }
+                // An earlier attempt failed or was not ready, and yet moved the position.
+                Reply::WrongOffset(stored) if stored == push.next => {
+                    return Err(moved_by_refusal(what, stored));
                 }
                 reply @ (Reply::Accepted(_) | Reply::WrongOffset(_)) => {
                     return Err(self.mismatch(what, Reply::Accepted(push.next), reply));
@@ -412,7 +434,11 @@ impl Probe {
     ) -> Result<(), Failure> {
         let what = "the retry of an interrupted push";
         let ends = stream.at.offset + 1..=push.next.unwrap_or_default().offset;
-        match self.send_to(&self.client, what, push, |_| true).await? {
+        let reply = self.send_to(&self.client, what, push, |_| true).await?;
+        if let Reply::Accepted(Some(at)) = reply {
+            self.confirm(what, push, at).await?;
+        }
+        match reply {
             Reply::Accepted(Some(at)) | Reply::WrongOffset(Some(at))
                 if ends.contains(&at.offset) && at == position(at.offset) =>
             {
@@ -435,9 +461,65 @@ impl Probe {
         stream.at = next;
     }
 
-    /// Sends a push to the first instance.
+    /// Sends a push to the first instance, and confirms it if it is accepted.
     pub(super) async fn send(&self, what: &str, push: &pb::PushRequest) -> Result<Reply, Failure> {
-        self.send_to(&self.client, what, push, |_| false).await
+        let reply = self.send_to(&self.client, what, push, |_| false).await?;
+        if let Reply::Accepted(Some(at)) = reply {
+            self.confirm(what, push, at).await?;
+        }
+        Ok(reply)
+    }
+
+    /// Checks that each instance has the position `at`, with which `push` was accepted.
+    ///
+    /// The commit may follow the response. The handler then still holds the lock on the old
+    /// position, so a check of that position waits for the commit, however late it comes.
+    pub(super) async fn confirm(
+        &self,
+        what: &str,
+        push: &pb::PushRequest,
+        at: pb::Position,
+    ) -> Result<(), Failure> {
+        if push.base == Some(at) {
+            return Ok(());
+        }
+        let check = |base: Option<pb::Position>| pb::PushRequest {
+            subscription: push.subscription.clone(),
+            stream: push.stream.clone(),
+            base,
+            batches: Vec::new(),
+            next: base.or(Some(at)),
+            stream_next_offset: push.stream_next_offset,
+            omitted: None,
+            cursor: push.cursor.clone(),
+            positions: [(push.cursor.clone(), base.unwrap_or(at))].into(),
+            timeout_ms: 0,
+        };
+        let (new, old) = (check(Some(at)), check(push.base));
+        let instances = [("first", &self.client), ("second", &self.second_client)];
+        let count = if self.has_shared_database { 2 } else { 1 };
+        for (name, client) in instances.into_iter().take(count) {
+            let asked = format!("a position check at the {name} instance after {what}");
+            let mut stored = match self.send_to(client, &asked, &new, is_disconnected).await? {
+                Reply::Accepted(_) => continue,
+                Reply::WrongOffset(stored) => stored,
+            };
+            if stored == push.base
+                && let Reply::WrongOffset(later) =
+                    self.send_to(client, &asked, &old, is_disconnected).await?
+            {
+                stored = later;
+            }
+            if stored != Some(at) {
+                return Err(Failure::Broken(format!(
+                    "{what}: accepted with {}, but the {name} instance then had {}; accept a push \
+                     only if its transaction commits, which a caught database error can prevent",
+                    describe(Some(at)),
+                    describe(stored)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Sends a push. It is retried until the timeout while the application is not ready, or fails
@@ -471,6 +553,11 @@ impl Probe {
                     return Err(anyhow!("the application is not ready; see its log").into());
                 }
                 Err(Error::Timeout { .. }) => return Err(self.timed_out()),
+                Err(error @ Error::Unreachable { .. })
+                    if Instant::now() >= deadline || !is_transient(&error) =>
+                {
+                    return Err(Failure::Died(error));
+                }
                 // The application enforces the timeout too, so a late error proves nothing.
                 Err(error) if Instant::now() >= deadline => return Err(anyhow!(error).into()),
                 Err(error) if is_transient(&error) => {}
@@ -494,22 +581,43 @@ impl Probe {
     }
 
     pub(super) async fn wait_until_reachable(&mut self) -> anyhow::Result<()> {
+        let is_starting = |error: &Error| matches!(error, Error::Unreachable { .. });
+        match self.ask_each_instance(is_starting).await {
+            Ok(()) => Ok(()),
+            // Every rule would fail for the same reason, such as a wrong path.
+            Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => Err(anyhow!(detail)),
+            Err(Failure::Died(error)) => Err(anyhow!(error)),
+            Err(Failure::Fatal(error)) => Err(error),
+        }
+    }
+
+    /// Requires a response from each instance.
+    pub(super) async fn expect_alive(&mut self) -> Result<(), Failure> {
+        self.ask_each_instance(is_disconnected).await
+    }
+
+    async fn ask_each_instance(&mut self, is_transient: fn(&Error) -> bool) -> Result<(), Failure> {
         let stream = self.new_stream();
         let push = self.empty(&stream, Some(stream.at), stream.at);
         let what = "a position check in an unknown stream";
-        let is_starting = |error: &Error| matches!(error, Error::Unreachable { .. });
         for client in [&self.client, &self.second_client] {
-            match self.send_to(client, what, &push, is_starting).await {
-                Ok(_) => {}
-                // Every rule would fail for the same reason, such as a wrong path.
-                Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => {
-                    return Err(anyhow!(detail));
-                }
-                Err(Failure::Fatal(error)) => return Err(error),
-            }
+            self.send_to(client, what, &push, is_transient).await?;
         }
         Ok(())
     }
+}
+
+/// A server may close an idle connection. If it has died, the next attempt cannot connect.
+fn is_disconnected(error: &Error) -> bool {
+    matches!(error, Error::Disconnected { .. })
+}
+
+pub(super) fn moved_by_refusal(what: &str, stored: Option<pb::Position>) -> Failure {
+    Failure::Broken(format!(
+        "{what}: not accepted, but the position moved to {}; roll back before you refuse a push, \
+         because a `return` inside a transaction block usually commits",
+        describe(stored)
+    ))
 }
 
 fn describe(position: Option<pb::Position>) -> String {

@@ -11,17 +11,13 @@ const ROUNDS: usize = 40;
 /// The size of a racing push. More records keep a transaction open for longer.
 const RACE_RECORDS: u64 = 8;
 
-/// Sends pushes with the same base, and returns the position of the one that was accepted.
-async fn race(
-    probe: &Probe,
-    what: &str,
-    pushes: &[pb::PushRequest],
-) -> Result<Option<pb::Position>, Failure> {
-    let accepted: Vec<_> = probe
-        .send_concurrently(pushes)
-        .await
-        .into_iter()
-        .flatten()
+/// Sends pushes with the same base, of which at most one may be accepted.
+async fn race(probe: &Probe, what: &str, pushes: &[pb::PushRequest]) -> Result<(), Failure> {
+    let results = probe.send_concurrently(pushes).await;
+    let accepted: Vec<_> = pushes
+        .iter()
+        .zip(results)
+        .filter_map(|(push, at)| Some((push, at?)))
         .collect();
     if accepted.len() > 1 {
         return Err(Failure::Broken(format!(
@@ -29,7 +25,12 @@ async fn race(
             accepted.len()
         )));
     }
-    Ok(accepted.first().copied())
+    for (push, at) in accepted {
+        probe
+            .confirm(&format!("one of several {what}"), push, at)
+            .await?;
+    }
+    Ok(())
 }
 
 pub(super) async fn same_base(probe: &mut Probe) -> CheckResult {
@@ -67,9 +68,7 @@ pub(super) async fn first_pushes(probe: &mut Probe) -> CheckResult {
         let pushes: Vec<_> = (0..RIVALS)
             .map(|offset| probe.empty(&stream, None, position(offset.into())))
             .collect();
-        if let Some(winner) = race(probe, "first pushes of one cursor", &pushes).await? {
-            probe.expect_stored(&stream, Some(winner)).await?;
-        }
+        race(probe, "first pushes of one cursor", &pushes).await?;
     }
     Ok(Verdict::Pass)
 }
@@ -104,8 +103,8 @@ async fn parallel_shards(
         }
         let results = probe.send_concurrently(&pushes).await;
         for ((shard, push), accepted) in shards.iter_mut().zip(&pushes).zip(results) {
-            if accepted.is_some() {
-                probe.expect_stored(shard, push.next).await?;
+            if let Some(at) = accepted {
+                probe.confirm("a push of one shard", push, at).await?;
             }
             probe.settle(shard, push).await?;
         }

@@ -18,6 +18,16 @@ pub(super) struct Rule {
 const COMPARE: &str = "Unless the stored position equals `base`, change nothing and return the \
                        stored position. Do not compare with < or >.";
 
+/// This rule also fails, and ends the test, if an instance dies during another one.
+pub(super) const SURVIVAL: Rule = Rule {
+    name: "Every instance keeps running",
+    fix: "See the log of that process. The database closes the connection of a push that has timed \
+          out, and the driver must survive that. With node-postgres, add an `error` listener to \
+          each client, and not only to the pool.",
+    needs: &[],
+    check: |probe, _| Box::pin(faults::survival(probe)),
+};
+
 /// One mistake can violate several rules, so the rule that names its fix comes first.
 pub(super) const RULES: &[Rule] = &[
     Rule {
@@ -70,6 +80,17 @@ pub(super) const RULES: &[Rule] = &[
         fix: COMPARE,
         needs: &[],
         check: |probe, _| Box::pin(sequences::stale_and_gap(probe)),
+    },
+    Rule {
+        name: "Two instances share their positions",
+        fix: "Give both instances the same database, and read the position from it in every push.",
+        needs: &[SecondTarget],
+        check: |probe, setup| {
+            Box::pin(sequences::two_instances(
+                probe,
+                setup.second_target.is_some(),
+            ))
+        },
     },
     Rule {
         name: "Another epoch or stream id is another position",
@@ -135,12 +156,6 @@ pub(super) const RULES: &[Rule] = &[
         check: |probe, setup| Box::pin(sequences::web_page(probe, &setup.target)),
     },
     Rule {
-        name: "Two instances share their positions",
-        fix: "Give both instances the same database, and read the position from it in every push.",
-        needs: &[SecondTarget],
-        check: |probe, _| Box::pin(sequences::two_instances(probe)),
-    },
-    Rule {
         name: "Records and positions are committed together",
         fix: "Turn autocommit off. Write the positions and the records in one transaction on one \
               connection, and commit it before you respond.",
@@ -152,6 +167,14 @@ pub(super) const RULES: &[Rule] = &[
         fix: "Roll back the transaction before you reject a record or return an error.",
         needs: &[CountCommand],
         check: |probe, setup| Box::pin(faults::rejection(probe, setup)),
+    },
+    Rule {
+        name: "A duplicate record is committed or refused",
+        fix: "Do not catch a database error, or roll back, and then continue: the position is lost. \
+              Use ON CONFLICT or a savepoint, or reject the record. On PostgreSQL, run `SELECT \
+              pyramid_finish()` last, which fails after such an error.",
+        needs: &[],
+        check: |probe, setup| Box::pin(faults::duplicate(probe, setup)),
     },
     Rule {
         name: "Of concurrent pushes, only one takes effect",
@@ -194,4 +217,5 @@ pub(super) const RULES: &[Rule] = &[
         needs: &[],
         check: |probe, setup| Box::pin(faults::restart(probe, setup.restart.as_deref())),
     },
+    SURVIVAL,
 ];

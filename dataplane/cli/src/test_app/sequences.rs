@@ -166,7 +166,7 @@ pub(super) async fn long_cursors(probe: &mut Probe) -> CheckResult {
 }
 
 /// Queries the second instance twice, because it may cache the first result.
-pub(super) async fn two_instances(probe: &mut Probe) -> CheckResult {
+pub(super) async fn two_instances(probe: &mut Probe, has_second: bool) -> CheckResult {
     let what = "a query of the second instance";
     let mut stream = probe.started_stream(0).await?;
     let query = probe.query(&stream);
@@ -183,6 +183,7 @@ pub(super) async fn two_instances(probe: &mut Probe) -> CheckResult {
             return Err(probe.mismatch(what, expected, reply));
         }
     }
+    probe.has_shared_database = has_second;
     Ok(Verdict::Pass)
 }
 
@@ -232,6 +233,9 @@ pub(super) async fn split(
     probe
         .expect("a split", &push, Reply::Accepted(push.next))
         .await?;
+    // This waits for a commit that follows the response. Another rule checks the marker.
+    let check = probe.empty(parent, Some(parent.at), parent.at);
+    probe.send("a position check after a split", &check).await?;
     for shard in &shards {
         probe.expect_stored(shard, Some(shard.at)).await?;
     }

@@ -117,6 +117,7 @@ impl Attachments {
             uid: String::new(),
             reports: Arc::default(),
             health: ApplicationHealth::Unspecified,
+            has_accepted_records: false,
             append_error: String::new(),
             last_message_at: Instant::now(),
         };

@@ -42,10 +42,6 @@ const FAILOVERS_MAX: u32 = 2;
 /// How long after its failover a stream may be about to crash its new application.
 const TRIAL_DURATION: Duration = Duration::from_secs(15);
 
-/// A stream that has moved for balance fails over if its new application has failed on records for
-/// this long without ever accepting one.
-const UNPROVEN_FAILURE_MAX_MS: u64 = 15_000;
-
 /// After a failover, a pod gets no streams for balance for this long once it responds again. Each
 /// further failover within [`PROBATION_MAX`] multiplies the time by [`PROBATION_FACTOR`].
 const PROBATION_MIN: Duration = Duration::from_secs(30);
@@ -78,6 +74,7 @@ pub(super) struct Candidate<'a> {
     pub(super) last_message_at: Instant,
     pub(super) lease_duration: Duration,
     pub(super) health: ApplicationHealth,
+    pub(super) has_accepted_records: bool,
     pub(super) reports: &'a BTreeMap<String, pb::StreamReport>,
     /// Whether its first report has arrived. From then on, it stands by where it has no report.
     pub(super) has_reported: bool,
@@ -98,7 +95,6 @@ pub(super) enum MoveReason {
     PusherGone,
     Failover,
     LastFailover,
-    NoProgress,
     Balance,
 }
 
@@ -106,12 +102,11 @@ impl MoveReason {
     pub(super) const fn text(self) -> &'static str {
         match self {
             Self::PusherGone => "its pusher has stopped or cannot be reached",
-            Self::Failover => "its application is down",
+            Self::Failover => "its application is down, or fails its pushes",
             Self::LastFailover => {
-                "its application is down again at the same records; it fails over again only after \
+                "another application fails at the same records; it fails over again only after \
                  they are accepted, or after `pyramid sub retry`"
             }
-            Self::NoProgress => "its new application fails on every push with records",
             Self::Balance => "to spread the streams evenly",
         }
     }
@@ -225,10 +220,6 @@ struct Lease {
     until: Instant,
     revocation: Option<Revocation>,
     failovers: Option<pb::Failovers>,
-    /// Whether the stream has moved here for balance, and no record has been accepted since.
-    is_unproven: bool,
-    /// The first offset that the holder reported.
-    first_offset: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -247,8 +238,6 @@ impl Lease {
             until: holder.last_message_at + holder.lease_duration,
             revocation: None,
             failovers,
-            is_unproven: false,
-            first_offset: None,
         }
     }
 
@@ -270,16 +259,12 @@ impl Lease {
         now: Instant,
     ) {
         if self.revocation.is_none() {
-            if let Some(accepted) = report.and_then(|report| report.accepted) {
-                self.is_unproven &=
-                    *self.first_offset.get_or_insert(accepted.offset) == accepted.offset;
-            }
             self.failovers
                 .take_if(|it| report.is_some_and(|report| has_recovered(report, *it)));
         } else if report.map_or(holder.has_reported, pb::StreamReport::has_stopped) {
             self.until = self.until.min(now);
             return;
-        } else if holder.health == ApplicationHealth::Down {
+        } else if is_failing(holder, report) {
             // The holder's push may hang for a long time, so the lease expires instead.
             return;
         }
@@ -288,24 +273,39 @@ impl Lease {
         self.until = heard_at + holder.lease_duration;
     }
 
-    /// Returns why the stream should leave its holder at once, if it should.
-    fn failure(
-        &self,
-        holder: &Candidate<'_>,
-        report: Option<&pb::StreamReport>,
-    ) -> Option<MoveReason> {
-        let keeps_failing = report
-            .is_some_and(|it| it.push_records > 0 && it.retrying_ms >= UNPROVEN_FAILURE_MAX_MS);
-        if holder.health == ApplicationHealth::Down {
-            Some(MoveReason::Failover)
-        } else {
-            (self.is_unproven && keeps_failing).then_some(MoveReason::NoProgress)
+    /// Returns the stream's failovers after one more, given the last report of its holder.
+    fn next_failovers(&self, report: Option<&pb::StreamReport>) -> pb::Failovers {
+        let before = self.failovers.unwrap_or_default();
+        let failed_next_offset = report.and_then(|report| {
+            // Between two records of a shard, there is about one of each other shard.
+            let spacing = report.shard.map_or(1, |shard| u64::from(shard.count));
+            let span = report
+                .push_records
+                .saturating_sub(1)
+                .saturating_mul(spacing);
+            Some(
+                report
+                    .accepted?
+                    .offset
+                    .saturating_add(span)
+                    .saturating_add(1),
+            )
+        });
+        pb::Failovers {
+            count: before.count.saturating_add(1),
+            failed_next_offset: failed_next_offset.unwrap_or(before.failed_next_offset),
         }
     }
 }
 
 fn stream_of(cursor: &str) -> &str {
     cursor.split_once('#').map_or(cursor, |(stream, _)| stream)
+}
+
+/// Returns whether a stream should be tried on another pod. The pusher decides when its application
+/// has failed for long enough, as a whole or in this stream.
+fn is_failing(holder: &Candidate<'_>, report: Option<&pb::StreamReport>) -> bool {
+    holder.health == ApplicationHealth::Down || report.is_some_and(|it| it.keeps_failing)
 }
 
 /// Returns whether the records that failed before a failover have turned out to be harmless.
@@ -325,6 +325,7 @@ fn is_movable(lease: &Lease, report: Option<&pb::StreamReport>, now: Instant) ->
 }
 
 /// An active pusher and a summary of its streams.
+#[expect(clippy::struct_excessive_bools, reason = "these facts are independent")]
 struct Workload<'a> {
     pusher: Candidate<'a>,
     /// The number of its streams, once all moves are complete.
@@ -337,11 +338,22 @@ struct Workload<'a> {
     is_on_trial: bool,
     /// Whether it gets no streams for balance, because streams have recently failed there.
     is_on_probation: bool,
+    /// Whether it is on probation, or was within [`PROBATION_MAX`].
+    has_failed: bool,
 }
 
 impl Workload<'_> {
     fn is_healthy(&self) -> bool {
         self.pusher.health == ApplicationHealth::Healthy
+    }
+
+    fn reliability(&self) -> Reliability {
+        match self.pusher.has_accepted_records {
+            true if self.is_on_probation => Reliability::Suspect,
+            true => Reliability::Proven,
+            false if self.is_retrying || self.has_failed => Reliability::Broken,
+            false => Reliability::Untried,
+        }
     }
 
     /// The pusher with the smallest rank receives the next stream.
@@ -368,11 +380,24 @@ type Workloads<'a> = BTreeMap<u64, Workload<'a>>;
 /// The result of [`Workload::rank`]. It ends with the pusher's id.
 type Rank = (u8, bool, usize, usize, u64);
 
-/// The healthy pushers in the order of their ranks.
+/// What is known about a pod's ability to apply records, from best to worst. Probes cannot show it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Reliability {
+    /// It has accepted records, and has not failed lately.
+    Proven,
+    /// It has neither accepted records nor failed.
+    Untried,
+    /// It has accepted records, but has failed lately. Some records may be the cause.
+    Suspect,
+    /// It has only ever failed, as a bad release does.
+    Broken,
+}
+
+/// The healthy pushers, with the best target of a failover first.
 #[derive(Default)]
 struct FailoverTargets {
-    all: BTreeSet<Rank>,
-    without_trial: BTreeSet<Rank>,
+    all: BTreeSet<(Reliability, Rank)>,
+    without_trial: BTreeSet<(Reliability, Rank)>,
 }
 
 impl FailoverTargets {
@@ -383,17 +408,38 @@ impl FailoverTargets {
     }
 
     fn insert(&mut self, workload: &Workload<'_>) {
+        let key = (workload.reliability(), workload.rank());
         if workload.is_healthy() {
-            self.all.insert(workload.rank());
+            self.all.insert(key);
             if !workload.is_on_trial {
-                self.without_trial.insert(workload.rank());
+                self.without_trial.insert(key);
             }
         }
     }
 
     fn remove(&mut self, workload: &Workload<'_>) {
-        self.all.remove(&workload.rank());
-        self.without_trial.remove(&workload.rank());
+        let key = (workload.reliability(), workload.rank());
+        self.all.remove(&key);
+        self.without_trial.remove(&key);
+    }
+
+    /// Returns the id of the pusher that is to receive a stream of `holder`, if there is one yet.
+    ///
+    /// A stream stays where its last failover takes it. So that one waits for a pod of the best
+    /// kind which no other stream is about to crash. It leaves a pod that responds only for one that
+    /// may be better.
+    fn choose(&self, holder: &Candidate<'_>, is_last: bool) -> Option<u64> {
+        let best_of = |targets: &BTreeSet<(Reliability, Rank)>| {
+            let mut all = targets.iter().map(|(kind, (.., id))| (*kind, *id));
+            all.find(|(_, id)| *id != holder.id)
+        };
+        let (best, id) = best_of(&self.all)?;
+        if !is_last {
+            return Some(id);
+        }
+        let (kind, id) = best_of(&self.without_trial)?;
+        let may_be_better = kind != Reliability::Broken || holder.health == ApplicationHealth::Down;
+        (kind == best && may_be_better).then_some(id)
     }
 }
 
@@ -410,7 +456,17 @@ impl LeaseTable {
         let cursors = subscription
             .cursors()
             .map(|(stream, shard)| cursor_name(stream, shard.to_field()));
-        let cursors: BTreeSet<String> = cursors.collect();
+        self.place(now, may_grant, subscription, &cursors.collect(), candidates)
+    }
+
+    fn place(
+        &mut self,
+        now: Instant,
+        may_grant: bool,
+        subscription: &stored::Subscription,
+        cursors: &BTreeSet<String>,
+        candidates: &[Candidate<'_>],
+    ) -> Changes {
         self.leases.retain(|cursor, lease| {
             let is_current = cursors.contains(cursor);
             if !is_current {
@@ -422,7 +478,7 @@ impl LeaseTable {
         let mut workloads = self.workloads(now, candidates);
         let mut changes = Changes::default();
         if may_grant {
-            self.grant(now, &cursors, &mut workloads, &mut changes);
+            self.grant(now, cursors, &mut workloads, &mut changes);
             if !subscription.paused {
                 self.fail_over(now, &mut workloads, &mut changes);
                 self.balance(now, &mut workloads, &mut changes);
@@ -535,6 +591,7 @@ impl LeaseTable {
                 is_retrying: false,
                 is_on_trial: false,
                 is_on_probation,
+                has_failed: self.probations.contains_key(&pusher.id),
             };
             workloads.insert(pusher.id, workload);
         }
@@ -586,8 +643,7 @@ impl LeaseTable {
                 ranks.insert(best.rank());
                 best.pusher
             };
-            let mut lease = Lease::new(&pusher, old.and_then(|lease| lease.failovers), now);
-            lease.is_unproven = revocation.is_some_and(|it| it.reason == MoveReason::Balance);
+            let lease = Lease::new(&pusher, old.and_then(|lease| lease.failovers), now);
             changes.pushers.insert(pusher.id);
             if let Some(old) = old {
                 self.holders.remove(stream, old);
@@ -607,54 +663,36 @@ impl LeaseTable {
         }
     }
 
-    /// Revokes the leases of pushers whose application fails, if another one is healthy.
+    /// Revokes the leases of the streams that their application fails, if another one is healthy.
     fn fail_over(&mut self, now: Instant, workloads: &mut Workloads<'_>, changes: &mut Changes) {
         let mut targets = None;
         for (stream, lease) in &mut self.leases {
             let Some(holder) = workloads.get(&lease.holder).map(|it| it.pusher) else {
                 continue;
             };
-            let count = lease.failovers.map_or(0, |it| it.count).saturating_add(1);
-            let failure = lease.failure(&holder, holder.reports.get(stream));
-            let Some(mut reason) = failure.filter(|_| lease.is_held(now) && count <= FAILOVERS_MAX)
-            else {
+            let report = holder.reports.get(stream);
+            let failovers = lease.next_failovers(report);
+            if !is_failing(&holder, report)
+                || !lease.is_held(now)
+                || failovers.count > FAILOVERS_MAX
+            {
                 continue;
-            };
-            // A stream makes its last failover alone. Otherwise, it could remain on a pod that
-            // another stream keeps crashing.
-            let is_last = count == FAILOVERS_MAX;
+            }
+            let is_last = failovers.count == FAILOVERS_MAX;
             let targets = targets.get_or_insert_with(|| FailoverTargets::new(workloads));
-            let ranks = if is_last {
-                &targets.without_trial
-            } else {
-                &targets.all
-            };
-            let best = ranks.iter().map(|(.., id)| *id).find(|id| *id != holder.id);
+            let best = targets.choose(&holder, is_last);
             let Some(target) = best.and_then(|id| workloads.get_mut(&id)) else {
                 continue;
             };
-            // Without a position, the holder has pushed no record that could be the cause.
-            if let Some(report) = holder.reports.get(stream)
-                && let Some(accepted) = report.accepted
-            {
-                // Between two records of a shard, there is about one of each other shard.
-                let spacing = report.shard.map_or(1, |shard| u64::from(shard.count));
-                let last = report
-                    .push_records
-                    .saturating_sub(1)
-                    .saturating_mul(spacing);
-                let failed_next_offset = accepted.offset.saturating_add(last).saturating_add(1);
-                lease.failovers = Some(pb::Failovers {
-                    count,
-                    failed_next_offset,
-                });
-                if is_last {
-                    reason = MoveReason::LastFailover;
-                }
-            }
+            lease.failovers = Some(failovers);
+            let reason = if is_last {
+                MoveReason::LastFailover
+            } else {
+                MoveReason::Failover
+            };
             targets.remove(target);
             target.load += 1;
-            target.is_on_trial |= lease.failovers.is_some();
+            target.is_on_trial = true;
             targets.insert(target);
             lease.revocation = Some(Revocation {
                 to: target.pusher.id,
@@ -665,6 +703,7 @@ impl LeaseTable {
                 targets.remove(workload);
                 workload.load = workload.load.saturating_sub(1);
                 workload.is_on_probation = true;
+                workload.has_failed = true;
                 targets.insert(workload);
             }
             let probation = Probation::after(self.probations.get(&holder.id).copied(), now);

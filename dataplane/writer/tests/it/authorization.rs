@@ -746,7 +746,7 @@ async fn read_responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) -> 
         Some(Start::Offset(0)),
         Some(Start::Offset(9)),
         Some(Start::LastRecords(1)),
-        Some(Start::TimeMs(1)),
+        Some(Start::TimeMs(1_000_000_000_000)),
     ];
     for (start, epoch, follow, chunk_versions) in starts.into_iter().flat_map(|start| {
         [

@@ -88,7 +88,7 @@ async fn wrong_reads_of_a_chunk_do_not_end_a_read() {
     let (mut writer, store) = restart(&machine, writer).await;
     writer.ship("a", "0").await;
     writer.ship("a", "1").await;
-    for start in [Start::Offset(0), Start::TimeMs(1)] {
+    for start in [Start::Offset(0), Start::TimeMs(1_000_000_000_000)] {
         store.fail_reads(".pyc");
         let request = pb::ReadRequest {
             start: Some(start),

@@ -22,9 +22,6 @@ pub(crate) fn push(database: &mut Connection, push: PushRequest) -> anyhow::Resu
     if stored != push.base {
         return Ok(PushResult::WrongOffset(WrongOffset { stored }));
     }
-    for (cursor, position) in push.positions {
-        database::store_position(&transaction, &cursor, position)?;
-    }
     for batch in push.batches {
         for record in Batch::decode(batch)?.iter() {
             let (offset, record) = record?;
@@ -32,6 +29,10 @@ pub(crate) fn push(database: &mut Connection, push: PushRequest) -> anyhow::Resu
                 transaction.prepare_cached("INSERT INTO orders VALUES (?1, ?2, ?3)")?;
             insert.execute((&push.stream, offset.get(), &record.value[..]))?;
         }
+    }
+    // The positions come last, so that an early commit cannot skip records.
+    for (cursor, position) in push.positions {
+        database::store_position(&transaction, &cursor, position)?;
     }
     transaction.commit()?;
     Ok(PushResult::Accepted(Accepted { next: push.next }))

@@ -1,6 +1,6 @@
 """The endpoint and the producer of the cluster scenario with at-least-once delivery.
 
-Usage: at_least_once.py endpoint | producer
+Usage: at_least_once.py endpoint | producer [KEYS]
 """
 
 import json
@@ -55,13 +55,13 @@ def post(path, body, headers):
             print(error, file=sys.stderr)
 
 
-def producer():
+def producer(keys=KEYS):
     """Appends records whose value is their offset, until it is stopped."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     opened = post("/producers/numbers", b"", {})
     for first in range(opened["next_sequence"], sys.maxsize, APPEND_RECORDS):
         numbers = range(first, first + APPEND_RECORDS)
-        lines = (json.dumps({"key": f"customer-{it % KEYS}", "value": str(it)}) for it in numbers)
+        lines = (json.dumps({"key": f"customer-{it % int(keys)}", "value": str(it)}) for it in numbers)
         headers = {
             "Content-Type": "application/vnd.pyramid.records+jsonl",
             "Pyramid-Producer": opened["producer"],
@@ -70,4 +70,4 @@ def producer():
         post("/records", "\n".join(lines).encode(), headers)
 
 
-{"endpoint": endpoint, "producer": producer}[sys.argv[1]]()
+{"endpoint": endpoint, "producer": producer}[sys.argv[1]](*sys.argv[2:])

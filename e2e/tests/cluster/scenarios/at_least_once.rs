@@ -9,7 +9,7 @@ use super::cli::CliUser;
 use super::host_programs::{Database, HostPrograms};
 use super::shop::{Shop, TIMEOUT_FLAG, example};
 
-const SCRIPT: &str = include_str!("at_least_once.py");
+pub(super) const SCRIPT: &str = include_str!("at_least_once.py");
 /// The number of keys in the script. Record `n` has the key `customer-{n % KEYS}`.
 const KEYS: u64 = 64;
 
@@ -90,7 +90,7 @@ fn deployment(
 }
 
 /// Deletes a Deployment, and waits until its Pods are gone.
-async fn stop(shop: &Shop<'_>, deployment: &str) -> anyhow::Result<()> {
+pub(super) async fn stop(shop: &Shop<'_>, deployment: &str) -> anyhow::Result<()> {
     let delete = ["delete", deployment, "--cascade=foreground", TIMEOUT_FLAG];
     shop.kubectl(&delete).await.map(drop)
 }

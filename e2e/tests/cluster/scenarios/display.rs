@@ -64,7 +64,7 @@ pub(crate) async fn columns_show_offsets_and_lag(cluster: &Cluster) -> anyhow::R
             ("STREAMS", "1"),
             ("LAG", &lag.to_string()),
             ("LAG-SECONDS", seconds),
-            ("PARKED", "0"),
+            ("DELIVERING", if lag == 0 { "Idle" } else { "Paused" }),
             ("CAUGHT-UP", if lag == 0 { "True" } else { "False" }),
             ("PUSHERS", "1"),
             ("READY", "True"),

@@ -91,8 +91,15 @@ pub(crate) async fn pod_waits_for_its_subscription(cluster: &Cluster) -> anyhow:
     shop.apply(&consumer.replace(non_root, unusual)).await?;
     shop.wait(&["--for=condition=Complete", "job/orders-append"])
         .await?;
-    shop.wait(&["--for=condition=Available", "deployment/orders-projector"])
+    // The Pod runs, but is unready without its Subscription.
+    let is_running = async || shop.check(CONSUMER_DEPLOYMENT).await.map(|_| true);
+    cluster
+        .wait_for("the consumer runs", DEADLINE, is_running)
         .await?;
+    let pods = ["pods", "--selector=app=orders-projector"];
+    let ready = "{.items[*].status.conditions[?(@.type=='Ready')].status}";
+    let ready = shop.get(&pods, ready).await?;
+    ensure!(ready == "False", "Ready is {ready} without a Subscription");
     let pod = async || {
         shop.get(
             &["pods", "-l", "app=orders-projector"],
@@ -105,6 +112,8 @@ pub(crate) async fn pod_waits_for_its_subscription(cluster: &Cluster) -> anyhow:
     let receives = async || is_complete(&shop.check(CONSUMER_DEPLOYMENT).await?, 2);
     cluster
         .wait_for("both records are delivered", DEADLINE, receives)
+        .await?;
+    shop.wait(&["--for=condition=Available", CONSUMER_DEPLOYMENT])
         .await?;
     ensure!(pod().await? == before, "the Pod was replaced");
     shop.delete().await

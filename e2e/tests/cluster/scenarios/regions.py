@@ -34,6 +34,7 @@ def consume(consumer, push):
         with db.cursor().copy("COPY applied (consumer, key, number, append_ms) FROM STDIN") as copy:
             for record in push["records"]:
                 copy.write_row([consumer, record["key"], record["value"], record["time_ms"]])
+        db.execute("SELECT pyramid_finish()")
     return 200, {"position": push["next"]}
 
 

@@ -455,7 +455,10 @@ pub(crate) async fn leader_is_deleted_killed_and_cut_off(cluster: &Cluster) -> a
         .survive("the leader is cut off for a minute", cut_off)
         .await?;
     trial.shop.check_new_stream().await?;
-    writer.pyramid("install-check").await?;
+    let passes = async || writer.pyramid("install-check").await.map(|_| true);
+    cluster
+        .wait_for("install-check passes", DEADLINE, passes)
+        .await?;
     trial.finish().await
 }
 

@@ -31,6 +31,7 @@ def apply(db, push):
     with db.cursor().copy("COPY orders (key, number) FROM STDIN") as copy:
         for record in push["records"]:
             copy.write_row([record["key"], record["value"]])
+    db.execute("SELECT pyramid_finish()")
     return 200, push["next"]
 
 

@@ -191,7 +191,7 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     .await?;
     shop.patch(ORDERS_SUBSCRIPTION, r#"{"spec": {"state": "Active"}}"#)
         .await?;
-    let annotation = "annotation of the Pods";
+    let annotation = "annotation of the Pod template";
     shop.wait_condition(
         ORDERS_SUBSCRIPTION,
         "Delivering",
@@ -207,6 +207,17 @@ pub(crate) async fn subscription_reports_delivery_state(cluster: &Cluster) -> an
     let alice = CliUser::new(cluster, shop.namespace).await?;
     let mistaken = "Pods reference the missing Subscription order-projector: mistaken";
     wait_pod_findings(cluster, &alice, &[mistaken]).await?;
+    let is_warned = async || {
+        let events = ["events", "--types=Warning", "--for", ORDERS_SUBSCRIPTION];
+        let events = shop.kubectl(&events).await?;
+        let checked = alice.try_pyramid(&["install-check"]).await?.stdout;
+        ensure!(events.contains(deaf), "{events}");
+        ensure!(checked.contains("is not delivering: Retrying"), "{checked}");
+        Ok(true)
+    };
+    cluster
+        .wait_for("the failing delivery is reported", DEADLINE, is_warned)
+        .await?;
     shop.kubectl(&["delete", "pod", "deaf", "--grace-period=1"])
         .await?;
     shop.apply_examples(&["consumer"]).await?;

@@ -97,7 +97,68 @@ impl ApplicationDefect {
     }
 }
 
-/// The work that precedes the commit of a push with records. It gets the pod and the stream, and an
+/// A bug in the handler of one pod.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HandlerBug {
+    pub(super) scope: BugScope,
+    /// Whether the handler accepts the push although it rolls back, instead of returning an error.
+    pub(super) lies: bool,
+}
+
+/// The pushes that a [`HandlerBug`] affects.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum BugScope {
+    /// All, including probes.
+    Everything,
+    Records,
+    /// Those with the record of this number.
+    Record(u64),
+}
+
+impl BugScope {
+    pub(super) fn covers(self, numbers: &[u64]) -> bool {
+        match self {
+            Self::Everything => true,
+            Self::Records => !numbers.is_empty(),
+            Self::Record(number) => numbers.contains(&number),
+        }
+    }
+}
+
+/// The bugs of all pods. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct HandlerBugs(Arc<Mutex<BugState>>);
+
+#[derive(Default)]
+struct BugState {
+    by_pod: BTreeMap<usize, HandlerBug>,
+    /// The pod of each push that a bug has affected.
+    hits: Vec<usize>,
+}
+
+impl HandlerBugs {
+    pub(super) fn set(&self, pod: usize, bug: HandlerBug) {
+        self.0.lock().by_pod.insert(pod, bug);
+    }
+
+    /// Removes all bugs, and returns the pod of each push that they have affected.
+    pub(super) fn fix_all(&self) -> Vec<usize> {
+        std::mem::take(&mut *self.0.lock()).hits
+    }
+
+    /// Returns the bug that affects a push of these records, if any.
+    pub(super) fn hit(&self, pod: usize, numbers: &[u64]) -> Option<HandlerBug> {
+        let mut state = self.0.lock();
+        let bug = *state
+            .by_pod
+            .get(&pod)
+            .filter(|it| it.scope.covers(numbers))?;
+        state.hits.push(pod);
+        Some(bug)
+    }
+}
+
+/// The work that precedes the commit of a push with records. It gets the pod and the cursor, and an
 /// error fails the run.
 pub(super) type Handler =
     Arc<dyn Fn(usize, &str) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
@@ -105,6 +166,7 @@ pub(super) type Handler =
 /// The application and its database. The database outlives the process.
 pub(super) struct SimApplication {
     defect: watch::Sender<ApplicationDefect>,
+    bugs: HandlerBugs,
     database: SimDatabase,
     pushes: PushTracker,
     requests: RequestFaults,
@@ -120,6 +182,7 @@ impl SimApplication {
     pub(super) fn new(recorder: &Arc<HistoryRecorder>, network: &SimNetwork, seed: u64) -> Self {
         Self {
             defect: watch::Sender::default(),
+            bugs: HandlerBugs::default(),
             database: SimDatabase::default(),
             pushes: PushTracker::default(),
             requests: RequestFaults::default(),
@@ -133,6 +196,10 @@ impl SimApplication {
 
     pub(super) fn with_database(self, database: SimDatabase) -> Self {
         Self { database, ..self }
+    }
+
+    pub(super) fn with_bugs(self, bugs: HandlerBugs) -> Self {
+        Self { bugs, ..self }
     }
 
     pub(super) fn with_handler(self, handler: Handler) -> Self {
@@ -153,6 +220,7 @@ impl SimApplication {
             pod,
             cancellation: cancellation.clone(),
             defect: self.defect.subscribe(),
+            bugs: self.bugs.clone(),
             handler: self.handler.clone(),
             database: self.database.clone(),
             pushes: self.pushes.clone(),
@@ -235,6 +303,7 @@ struct SimConsumerService {
     /// The token that is cancelled when the process dies, which aborts its calls on any task.
     cancellation: CancellationToken,
     defect: watch::Receiver<ApplicationDefect>,
+    bugs: HandlerBugs,
     handler: Option<Handler>,
     database: SimDatabase,
     pushes: PushTracker,
@@ -288,7 +357,7 @@ impl SimConsumerService {
         if let Some(handler) = &self.handler
             && !push.records.is_empty()
         {
-            handler(self.pod, &push.stream).await?;
+            handler(self.pod, &push.cursor).await?;
         }
         let work = self.defect.borrow().processing_time(push.records.len());
         sleep(before + work).await;
@@ -335,6 +404,21 @@ impl SimConsumerService {
         })
     }
 
+    /// Returns the response of a handler whose bug affects this push.
+    fn buggy_response(&self, push: &PushRequest) -> Option<Result<PushResult, Status>> {
+        if !self.bugs.0.lock().by_pod.contains_key(&self.pod) {
+            return None;
+        }
+        let parsed = Transaction::parse(push.clone()).ok()?;
+        // A handler gets to the records only if the position matches.
+        let is_match = self.database.stored(&push.cursor) == push.base;
+        let records = parsed.records.iter().filter(|_| is_match);
+        let numbers: Vec<_> = records.map(|(_, number)| *number).collect();
+        let accepted = PushResult::Accepted(Accepted { next: push.next });
+        let lies = self.bugs.hit(self.pod, &numbers)?.lies;
+        Some(lies.then_some(accepted).ok_or(Status::unknown("a bug")))
+    }
+
     /// Randomly selects how a push is handled, how many records are left out, and the duration of
     /// both steps.
     fn random_handling(&self, records: usize) -> (PushHandling, u64, Duration, Duration) {
@@ -361,6 +445,10 @@ impl Consumer for SimConsumerService {
         let push = without_subscription(request.into_inner());
         if self.defect.borrow().fails_at(&push) {
             return Err(Status::unknown("a record cannot be processed"));
+        }
+        if let Some(result) = self.buggy_response(&push) {
+            let result = Some(result?);
+            return Ok(Response::new(PushResponse { result }));
         }
         let fault = self.requests.draw(&mut self.rng.lock());
         if matches!(fault, Some(RequestFault::Late | RequestFault::Doubled)) && !is_query(&push) {

@@ -1,7 +1,7 @@
 //! Simulates an Exclusive subscription under load, whose pods are added and removed, and whose
 //! applications die or crash-loop while their pushers keep running.
 //!
-//! After each change, the streams must spread evenly over the healthy pods and then stay there. The
+//! With shards, each one counts as a stream. After each change, the streams must spread evenly over the healthy pods and then stay there. The
 //! pushers have the production timers and nothing else fails, so the time limits are those of users.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,10 +11,12 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use pyramid_e2e::history::{HistoryLine, HistoryRecorder};
+use pyramid_e2e::history::{HistoryLine, HistoryRecorder, record_key};
 use pyramid_e2e::process::wait_until;
-use pyramid_protocol::pb::v1::DeliveryMode;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
+use pyramid_protocol::pb::v1::{DeliveryMode, PutSubscription};
+use pyramid_protocol::shard::cursor_name;
+use pyramid_protocol::{KeyHash, Shard, ShardCount};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -28,7 +30,7 @@ use super::network::SimNetwork;
 use super::plan::{SimPlan, WriterSizes};
 use super::pusher::{self, SimPusher};
 
-/// A run uses at least five of these streams, which is more than it has healthy pods.
+/// A run has at least five streams or shards, which is more than it has healthy pods.
 const STREAMS: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 
 /// The interval of the appends, which go to the streams in turn, and of the checks.
@@ -74,7 +76,8 @@ pub(crate) struct HandoverReport {
 
 struct StreamProgress {
     name: &'static str,
-    appended: u64,
+    cursor: String,
+    shard: Shard,
     delivered: u64,
     /// The time of the last delivery, or of the last change if that is later.
     delivered_at: Instant,
@@ -99,6 +102,8 @@ struct HandoverSimulation {
     restarts: VecDeque<(Instant, usize, bool)>,
     /// The streams, starting with the one that gets the next record.
     streams: VecDeque<StreamProgress>,
+    /// The numbers of the records in each stream.
+    appended: BTreeMap<&'static str, Vec<u64>>,
     holders: Arc<Mutex<Holders>>,
     pauses: Vec<(Change, Duration)>,
     rng: StdRng,
@@ -148,11 +153,22 @@ impl HandoverSimulation {
         };
         let mut machine = SimMachine::new(&sizes, &network, rng.random())?.with_rare_heartbeats();
         machine.start();
-        let names = &STREAMS[..rng.random_range(5..=STREAMS.len())];
+        let shards = ShardCount::new(if seed % 4 < 2 { 1 } else { 2 })?;
+        let count = rng.random_range(5..=STREAMS.len());
+        let names = &STREAMS[..count.div_ceil(shards.get() as usize)];
         admin::bootstrap_with(&network, DeliveryMode::Exclusive, names, &[]).await?;
-        let streams = names.iter().map(|&name| StreamProgress {
+        let subscription = PutSubscription {
+            shards: shards.get(),
+            ..admin::subscription(DeliveryMode::Exclusive, names, 2)
+        };
+        admin::declare(&network, subscription).await?;
+        let cursors = names
+            .iter()
+            .flat_map(|&name| shards.shards().map(move |it| (name, it)));
+        let streams = cursors.map(|(name, shard)| StreamProgress {
             name,
-            appended: 0,
+            cursor: cursor_name(name, shard.to_field()),
+            shard,
             delivered: 0,
             delivered_at: Instant::now(),
             pause_max: PAUSE_MAX,
@@ -172,6 +188,7 @@ impl HandoverSimulation {
             dead: None,
             restarts: VecDeque::new(),
             streams: streams.collect(),
+            appended: BTreeMap::new(),
             holders,
             pauses: Vec::new(),
             rng,
@@ -254,7 +271,7 @@ impl HandoverSimulation {
         let pod = self.healthy.remove(index);
         let holders = self.holders();
         for stream in &mut self.streams {
-            if holders.get(stream.name) == Some(&pod) {
+            if holders.get(&stream.cursor) == Some(&pod) {
                 stream.pause_max = pause_max;
             }
         }
@@ -302,9 +319,13 @@ impl HandoverSimulation {
 
     /// Appends a record and advances the clock. Returns the longest current time without delivery.
     async fn tick(&mut self) -> anyhow::Result<Duration> {
-        let StreamProgress { name, appended, .. } = &mut self.streams[0];
-        let numbers = *appended..*appended + 1;
-        *appended = admin::append_through(self.writer.clone(), name, numbers, 16).await?;
+        let StreamProgress { name, shard, .. } = self.streams[0];
+        let appended = self.appended.entry(name).or_default();
+        let is_own = |number: &u64| shard.contains(KeyHash::of(record_key(*number).as_bytes()));
+        let first = appended.last().map_or(0, |last| last + 1);
+        let number = (first..first + 100).find(is_own).context("no key")?;
+        admin::append_through(self.writer.clone(), name, number..number + 1, 16).await?;
+        appended.push(number);
         self.streams.rotate_left(1);
         tokio::select! {
             biased;
@@ -334,10 +355,10 @@ impl HandoverSimulation {
             ensure!(
                 pause <= stream.pause_max,
                 "{} had no delivery for {pause:?}",
-                stream.name
+                stream.cursor
             );
             longest = longest.max(pause);
-            let delivered = database.position(stream.name)?.unwrap_or(0);
+            let delivered = database.stored(&stream.cursor).map_or(0, |it| it.offset);
             if delivered > stream.delivered {
                 stream.delivered = delivered;
                 stream.delivered_at = Instant::now();
@@ -349,17 +370,14 @@ impl HandoverSimulation {
     /// Checks that the database gets every record once and in order.
     async fn verify(&self) -> anyhow::Result<()> {
         let database = self.application.database();
-        for &StreamProgress { name, appended, .. } in &self.streams {
+        for (&name, appended) in &self.appended {
             let what = format!("{name} is delivered");
             wait_until(&what, PAUSE_MAX, async || {
-                Ok(database.position(name)? == Some(appended))
+                Ok(database.records(name)?.len() >= appended.len())
             })
             .await?;
             let records = database.records(name)?;
-            ensure!(
-                records.iter().copied().eq(0..appended),
-                "{name} has {records:?}"
-            );
+            ensure!(records == *appended, "{name} has {records:?}");
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube::ResourceExt;
+use pyramid_crds::subscription::Guarantee;
 use pyramid_crds::writer::pod_ordinal;
 use pyramid_crds::{Stream, Subscription, Writer};
 use pyramid_protocol::bootstrap::{
@@ -77,7 +78,7 @@ pub(crate) fn render(
         let Some(entry) = writers.get(name) else {
             continue;
         };
-        let Some(route) = route(subscription, name) else {
+        let Some(route) = route(subscription, Some(name)) else {
             continue;
         };
         bootstrap
@@ -91,13 +92,21 @@ pub(crate) fn render(
 }
 
 /// Returns the Subscription's entry, or `None` if its port is out of range.
-pub(crate) fn route(subscription: &Subscription, writer: &WriterName) -> Option<SubscriptionRoute> {
+pub(crate) fn route(
+    subscription: &Subscription,
+    writer: Option<&WriterName>,
+) -> Option<SubscriptionRoute> {
+    let own = subscription.namespace().unwrap_or_default();
+    let first_stream = subscription.spec.streams.iter().flatten().next();
     let target = &subscription.spec.target;
     let delivery = subscription.spec.delivery;
     Some(SubscriptionRoute {
-        writer: writer.to_string(),
+        writer: writer.map(ToString::to_string),
         port: target.port.try_into().ok()?,
         http_path: target.http_path().map(str::to_owned),
+        at_least_once: delivery.guarantee == Guarantee::AtLeastOnce,
+        health_path: target.health_path.clone(),
+        first_stream: first_stream.map(|it| format!("{}/{}", it.namespace_or(&own), it.name)),
         limits: PushLimits {
             push_records_max: delivery.max_push_records.map(i32::unsigned_abs),
             push_bytes_max: delivery.max_push_bytes.map(i32::unsigned_abs),
@@ -153,9 +162,12 @@ pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &U
         }
     }
     for (name, route) in &before.subscriptions {
-        if unresolved.subscriptions.contains(name) && !now.subscriptions.contains_key(name) {
+        if let Some(writer) = &route.writer
+            && unresolved.subscriptions.contains(name)
+            && !now.subscriptions.contains_key(name)
+        {
             now.subscriptions.insert(name.clone(), route.clone());
-            writers.insert(route.writer.as_str());
+            writers.insert(writer.as_str());
         }
     }
     for writer in writers {
@@ -163,6 +175,17 @@ pub(super) fn carry_over(now: &mut Bootstrap, before: &Bootstrap, unresolved: &U
             now.writers
                 .entry(writer.to_owned())
                 .or_insert_with(|| address.clone());
+        }
+    }
+}
+
+/// Adds the Subscriptions that have no Writer. Their Pods can then probe the handler and become
+/// ready, so that a missing Stream blocks no rollout.
+pub(super) fn add_without_writer(bootstrap: &mut Bootstrap, all: &[&Subscription]) {
+    for subscription in all {
+        if let Some(route) = route(subscription, None) {
+            let entry = bootstrap.subscriptions.entry(subscription.name_any());
+            entry.or_insert(route);
         }
     }
 }
@@ -203,8 +226,9 @@ pub(super) fn truncate_to_capacity(all: Bootstrap, own: &str, capacity: usize) -
         remaining,
     };
     for (name, route) in subscriptions {
-        let len = entry_len(&name, &route) + fitted.added_address_len(&route.writer);
-        if fitted.admit(&route.writer, len) {
+        let writer = route.writer.as_deref().unwrap_or_default();
+        let len = entry_len(&name, &route) + fitted.added_address_len(writer);
+        if fitted.admit(writer, len) {
             fitted.bootstrap.subscriptions.insert(name, route);
         }
     }
@@ -368,7 +392,7 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
             ..route_at(1)
         };
         assert_eq!(
-            route(&serde_saphyr::from_str(yaml).unwrap(), &writer),
+            route(&serde_saphyr::from_str(yaml).unwrap(), Some(&writer)),
             Some(expected)
         );
     }
@@ -428,8 +452,9 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
             object_store_http: false,
         };
         let route = SubscriptionRoute {
-            writer: "pyramid-system/b".into(),
+            writer: Some("pyramid-system/b".into()),
             port: 6000,
+            first_stream: Some("shop/orders".into()),
             ..Default::default()
         };
         let expected = Bootstrap {
@@ -471,7 +496,7 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
 
     #[test]
     fn out_of_range_port_has_no_route() {
-        let route = |port| route(&subscription(port), &name("a")).map(|route| route.port);
+        let route = |port| route(&subscription(port), None).map(|route| route.port);
         assert_eq!(route(65_535), Some(65_535));
         assert_eq!(route(65_536), None);
     }
@@ -486,7 +511,7 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
 
     fn route_at(port: u16) -> SubscriptionRoute {
         SubscriptionRoute {
-            writer: "a/w".to_owned(),
+            writer: Some("a/w".to_owned()),
             port,
             ..Default::default()
         }
@@ -538,6 +563,23 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
             ..Bootstrap::default()
         };
         assert_eq!(now, expected);
+    }
+
+    #[test]
+    fn subscription_without_a_writer_has_its_current_target() {
+        let unresolved = UnresolvedObjects {
+            subscriptions: ["projector".to_owned()].into(),
+            ..UnresolvedObjects::default()
+        };
+        let mut before = Bootstrap::default();
+        for port in [1, 2] {
+            let mut now = Bootstrap::default();
+            carry_over(&mut now, &before, &unresolved);
+            add_without_writer(&mut now, &[&subscription(port.into())]);
+            let route = &now.subscriptions["projector"];
+            assert_eq!((route.port, &route.writer), (port, &None));
+            before = now;
+        }
     }
 
     const CAPACITY: usize = 1_000_000;
@@ -606,7 +648,7 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
         let mut all =
             bootstrap(others.chain([stream_entry("zoo/bills"), stream_entry("shop/orders")]));
         let route = SubscriptionRoute {
-            writer: "a/w".to_owned(),
+            writer: Some("a/w".to_owned()),
             port: 1,
             ..Default::default()
         };

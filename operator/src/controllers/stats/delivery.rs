@@ -160,6 +160,16 @@ impl DeliverySummary {
         ]
     }
 
+    /// Returns the reason and the message of `Delivering`.
+    pub(super) fn delivering(&self) -> (&'static str, &str) {
+        (self.delivering.1, &self.delivering.2)
+    }
+
+    /// Returns whether records are waiting, or the lag is unknown.
+    pub(super) fn may_lag(&self) -> bool {
+        self.lag_records != Some(0)
+    }
+
     /// Returns `Delivering` and `CaughtUp`.
     pub(crate) fn conditions(&self) -> [DesiredCondition; 2] {
         [
@@ -291,8 +301,8 @@ fn paused() -> Verdict {
 }
 
 fn no_pushers(status: ConditionStatus) -> Verdict {
-    let text = "No pusher is connected; add the Subscription to the pyramid.dev/subscriptions \
-         annotation of the Pods";
+    let text = "No pusher is connected; check that the Pods run, and that the \
+         pyramid.dev/subscriptions annotation of the Pod template names the Subscription";
     (status, reasons::NO_PUSHERS, text.to_owned())
 }
 

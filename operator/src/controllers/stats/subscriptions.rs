@@ -15,6 +15,7 @@ use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
 use super::delivery::{DELIVERY_TYPES, DeliverySummary};
+use super::warnings::DeliveryWarnings;
 use super::{WriteThrottle, log_failure, new_throttle};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::writers::WriterName;
@@ -98,6 +99,7 @@ pub(super) async fn write_subscriptions(
 ) {
     let mut throttle = new_throttle(cache);
     let mut backlog = Vec::new();
+    let mut warnings = DeliveryWarnings::default();
     while receiver.changed().await.is_ok() {
         throttle.prune();
         let needs_refill = backlog.is_empty();
@@ -107,6 +109,7 @@ pub(super) async fn write_subscriptions(
                 continue;
             };
             let summary = summarize(cache, subscription, &receiver.borrow());
+            warnings.observe(subscription, &summary);
             match status_change(subscription, &summary) {
                 Some(StatusChange::Transition) => {
                     write(cache, &mut throttle, subscription, &summary).await;
@@ -118,6 +121,9 @@ pub(super) async fn write_subscriptions(
                 }
                 Some(StatusChange::Details) | None => {}
             }
+        }
+        for warning in warnings.finish_round() {
+            warning.publish(&cache.context).await;
         }
         let start = Instant::now();
         while (start.elapsed() < BACKLOG_TURN || !receiver.has_changed().unwrap_or(true))
@@ -423,6 +429,8 @@ mod tests {
             while let Some(name) = written.recv().await.filter(|name| name != "x") {
                 others.push(name);
             }
+            // The path of the warning event has the namespace in place of a name.
+            assert_eq!(written.recv().await.unwrap(), "shop");
             // One turn has about 50 writes, and the backlog then continues where it stopped.
             assert!(others.len() < 60, "{}", others.len());
             while others.len() < names.len() {

@@ -67,8 +67,10 @@ pub(super) struct InjectionRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Readiness {
     /// The pusher is running.
-    #[default]
     Local,
+    /// The handler of each subscription has passed a probe.
+    #[default]
+    Handler,
     /// All subscriptions are connected.
     Connected,
     /// All subscriptions have caught up at least once.
@@ -86,6 +88,7 @@ impl Readiness {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Local => "Local",
+            Self::Handler => "Handler",
             Self::Connected => "Connected",
             Self::CaughtUp => "CaughtUp",
         }
@@ -278,9 +281,14 @@ fn read_kafka(text: &str) -> Result<bool, InjectionRefusal> {
 }
 
 fn read_readiness(text: &str) -> Result<Readiness, InjectionRefusal> {
-    let all = [Readiness::Local, Readiness::Connected, Readiness::CaughtUp];
+    let all = [
+        Readiness::Local,
+        Readiness::Handler,
+        Readiness::Connected,
+        Readiness::CaughtUp,
+    ];
     let named = all.into_iter().find(|readiness| readiness.name() == text);
-    named.ok_or_else(|| refusal(READINESS, text, "use Local, Connected or CaughtUp"))
+    named.ok_or_else(|| refusal(READINESS, text, "use Local, Handler, Connected or CaughtUp"))
 }
 
 fn read_cpu(annotation: &'static str, text: &str) -> Result<String, InjectionRefusal> {
@@ -577,16 +585,21 @@ mod tests {
     fn readiness_is_parsed_by_name() {
         assert_eq!(
             parse_with(INJECT, "true").unwrap().readiness,
-            Readiness::Local
+            Readiness::Handler
         );
-        for readiness in [Readiness::Local, Readiness::Connected, Readiness::CaughtUp] {
+        for readiness in [
+            Readiness::Local,
+            Readiness::Handler,
+            Readiness::Connected,
+            Readiness::CaughtUp,
+        ] {
             assert_eq!(
                 parse_with(READINESS, readiness.name()).unwrap().readiness,
                 readiness
             );
         }
         for text in ["", "local", "Ready"] {
-            let hint = "use Local, Connected or CaughtUp";
+            let hint = "use Local, Handler, Connected or CaughtUp";
             assert_eq!(
                 parse_with(READINESS, text),
                 invalid_value(READINESS, text, hint)

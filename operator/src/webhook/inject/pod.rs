@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::refusal::InjectionRefusal;
 
-type JsonObject = Map<String, Value>;
+pub(super) type JsonObject = Map<String, Value>;
 
 /// The fields of a Pod that injection depends on.
 #[derive(Debug)]
@@ -45,6 +45,10 @@ pub(super) struct ContainerView<'a> {
     pub(super) mounts: Vec<&'a str>,
     /// The TCP ports that the container declares.
     pub(super) ports: Vec<u64>,
+    /// The numbers of its named ports.
+    pub(super) named_ports: BTreeMap<&'a str, u64>,
+    /// The `httpGet` actions of its readiness, liveness and startup probes, in that order.
+    pub(super) http_probes: Vec<&'a JsonObject>,
     pub(super) has_env: bool,
     /// The names of the container's environment variables.
     pub(super) variables: Vec<&'a str>,
@@ -142,7 +146,7 @@ fn get_list<'a>(
         .transpose()
 }
 
-fn get_string<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a str> {
+pub(super) fn get_string<'a>(parent: &'a JsonObject, name: &str) -> Option<&'a str> {
     parent
         .get(name)
         .and_then(Value::as_str)
@@ -201,6 +205,15 @@ fn containers<'a>(
             args: get_list(container, "args", &format!("{path}.args"))?.unwrap_or_default(),
             mounts: names(mounts),
             ports: ports.into_iter().flatten().filter_map(tcp_port).collect(),
+            named_ports: ports
+                .into_iter()
+                .flatten()
+                .filter_map(|port| Some((port.get("name")?.as_str()?, tcp_port(port)?)))
+                .collect(),
+            http_probes: ["readinessProbe", "livenessProbe", "startupProbe"]
+                .into_iter()
+                .filter_map(|probe| container.get(probe)?.get("httpGet")?.as_object())
+                .collect(),
             has_env: env.is_some(),
             variables: names(env),
         })

@@ -845,7 +845,8 @@ fn invalid_annotations_are_refused() {
     let message = "annotation pyramid.dev/inject is \"no\"; use \"false\" to opt out, or remove \
                    the annotation";
     check("inject", "no", message);
-    let message = "annotation pyramid.dev/readiness is \"Yes\"; use Local, Connected or CaughtUp";
+    let message =
+        "annotation pyramid.dev/readiness is \"Yes\"; use Local, Handler, Connected or CaughtUp";
     check("readiness", "Yes\n", message);
     let message = "annotation pyramid.dev/pusher-cpu-limit is \"a\\\"b\"; use a CPU quantity such \
         as 100m or 0.5";

@@ -1,5 +1,7 @@
 //! Finds, checks and follows the application's position, and takes shards into a new epoch.
 
+use std::time::Duration;
+
 use pyramid_protocol::{Offset, Position};
 
 use super::{Delivery, Phase};
@@ -12,6 +14,10 @@ use crate::delivery::position_checks::CheckCause;
 use crate::delivery::resolver::ShardFault;
 use crate::delivery::shard_group::Gate;
 use crate::read::buffer::{PushContent, ReadBuffer};
+
+/// After a raise of the shards, another pusher can split a position before this one has the new
+/// assignment. The assignment ends this wait.
+const RAISE_WAIT: Duration = Duration::from_secs(10);
 
 impl Delivery {
     pub(super) fn locate(&mut self) -> Action {
@@ -69,9 +75,22 @@ impl Delivery {
                 self.report_asking();
                 self.track_omissions(position);
                 self.resume_at(position, inputs);
+                None
             }
-            Err(fault) => self.enter_halt(Halt::reviewed(HaltReason::Shards(fault))),
+            Err(fault) => self.halt_on_shards(Halt::reviewed(HaltReason::Shards(fault))),
         }
+    }
+
+    /// Halts because of the application's shards. More of them than expected may only mean that the
+    /// assignment is about to change, so that fault must be found twice.
+    pub(super) fn halt_on_shards(&mut self, halt: Halt) -> Option<Action> {
+        let is_too_few = matches!(halt.reason, HaltReason::Shards(ShardFault::TooFew(_)));
+        if is_too_few && !std::mem::replace(&mut self.has_awaited_raise, true) {
+            self.phase = Phase::Locating;
+            self.report_asking();
+            return Some(Action::BackOff(RAISE_WAIT));
+        }
+        self.enter_halt(halt);
         None
     }
 
@@ -122,6 +141,7 @@ impl Delivery {
     /// Continues at a position that the application has reported.
     pub(super) fn resume_at(&mut self, position: Position, inputs: &Inputs<'_>) {
         let has_moved = self.stored() != Some(position);
+        self.has_awaited_raise &= !has_moved;
         match &mut self.phase {
             // The buffer may be in a later epoch than a position that has not moved.
             _ if !has_moved => {}
@@ -211,7 +231,9 @@ impl Delivery {
             // The gate has changed the position.
             Gate::Open if stored.epoch != stream.epoch => self.phase = Phase::Locating,
             Gate::Open => self.end_halt(inputs),
-            Gate::Fault(fault) => self.enter_halt(Halt::reviewed(HaltReason::Shards(fault))),
+            Gate::Fault(fault) => {
+                return self.halt_on_shards(Halt::reviewed(HaltReason::Shards(fault)));
+            }
             Gate::Changed => return self.wait_after_correction(inputs),
             Gate::Closed { past, safe } => {
                 let halt =

@@ -89,7 +89,10 @@ impl Delivery {
         self.report_caught_up(stored, inputs);
         if is_at_end {
             // If nothing is left to push, a recovery has lost the records that failed.
-            self.failures.push.take_if(|_| store_at.is_none());
+            if store_at.is_none() {
+                self.failures.push = None;
+                self.claims.record_end_of_stream();
+            }
             self.failures.has_timed_out = false;
             self.take_unparked();
         }
@@ -171,7 +174,6 @@ impl Delivery {
                 Action::Acquire(Slot::Push(Push { base, content }))
             }
             (Ok(Selection::AwaitCopy(copy)), _) => {
-                // The Writer would move the lease if this looked like a failing push of records.
                 self.report_push(&PushContent::empty(first));
                 Action::AwaitArchive(copy)
             }

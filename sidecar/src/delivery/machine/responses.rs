@@ -10,6 +10,7 @@ use crate::application::negotiation::{
 };
 use crate::application::{self, PushFailure};
 use crate::delivery::action::{Action, Effect, FinishedPush, Inputs, Rejection};
+use crate::delivery::claims::Claim;
 use crate::delivery::halt::{Halt, HaltReason};
 use crate::delivery::position_checks::{CheckCause, must_check_all};
 use crate::delivery::resolver::ShardFault;
@@ -17,6 +18,10 @@ use crate::status::{FailedPush, RetryCause};
 
 const ACCEPTED_NOTHING: &str = "the application accepted none of the records; it should return \
                                 NotReady if it cannot process them now";
+
+const NOT_STORED: &str = "the application accepted the push, but did not store its position; it \
+                          must respond only after a successful commit, and must not continue after \
+                          a rollback or a database error";
 
 impl Delivery {
     pub(super) fn handle_push(
@@ -71,8 +76,18 @@ impl Delivery {
     ) -> Option<Action> {
         let check = self.needs_check.take();
         match step {
+            PushAction::Accepted(position)
+                if !self.is_at_least_once() && self.claims.doubts(pushed, position) =>
+            {
+                let pushed = pushed.clone();
+                self.claims.pending = Some(Claim {
+                    pushed,
+                    position,
+                    took,
+                });
+                None
+            }
             PushAction::Accepted(position) => {
-                self.finish_move(pushed, position, inputs);
                 self.handle_accepted(pushed, position, took, inputs);
                 None
             }
@@ -105,6 +120,38 @@ impl Delivery {
         }
     }
 
+    /// Settles the pending claim with the position that the application really has.
+    pub(super) fn handle_verified(
+        &mut self,
+        actual: Result<Option<Position>, String>,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        let claim = self.claims.pending.take()?;
+        let pushed = &claim.pushed;
+        let actual = match actual {
+            Ok(actual) => actual,
+            Err(error) => {
+                self.record_failure(pushed, RetryCause::Invalid, &error);
+                // Another push could apply the records twice, if the handler has no position at all.
+                self.claims.pending = Some(claim);
+                let wait = self.failures.delays.after_failure(inputs.entropy);
+                return Some(self.retry_after(wait, inputs));
+            }
+        };
+        if actual == Some(claim.position) {
+            self.claims
+                .record_proof(claim.position, pushed.records() > 0);
+            self.handle_accepted(pushed, claim.position, claim.took, inputs);
+            return None;
+        }
+        if actual != pushed.base {
+            return self.handle_mismatch(pushed, None, actual, inputs);
+        }
+        // The first time, the commit may only be late. The next push waits for it.
+        let is_repeated = self.claims.record_setback(claim.position, actual);
+        is_repeated.then(|| self.retry_smaller(pushed, RetryCause::NotStored, NOT_STORED, inputs))
+    }
+
     fn handle_accepted(
         &mut self,
         pushed: &PushSummary,
@@ -112,8 +159,10 @@ impl Delivery {
         took: Duration,
         inputs: &Inputs<'_>,
     ) {
+        self.finish_move(pushed, position, inputs);
         let records = records_before(&pushed.runs, position.offset);
         if records > 0 {
+            self.effects.push(Effect::RecordsAccepted);
             // The timeout applies to each request.
             let requests = u32::try_from(records)
                 .ok()
@@ -155,12 +204,13 @@ impl Delivery {
         self.failures.push = None;
         if let Some(count) = actual.and_then(ShardCount::of_split_marker) {
             self.forget_position();
-            if !self.has_siblings() {
-                self.enter_halt(Halt::new(HaltReason::Shards(ShardFault::TooFew(count))));
-            }
-            return self.wait_after_correction(inputs);
+            let halt = Halt::new(HaltReason::Shards(ShardFault::TooFew(count)));
+            let wait = (!self.has_siblings()).then(|| self.halt_on_shards(halt));
+            return wait
+                .flatten()
+                .or_else(|| self.wait_after_correction(inputs));
         }
-        self.effects.push(Effect::Mismatch(actual));
+        self.judge_mismatch(pushed, actual);
         // After a restore, the split markers may no longer lead to a shard's position.
         let is_usable = |actual: &Position| {
             !self.has_siblings() || base.is_some_and(|base| has_advanced(base, *actual))
@@ -173,6 +223,27 @@ impl Delivery {
             None => self.forget_position(),
         }
         self.wait_after_correction(inputs)
+    }
+
+    /// Reports an unexpected position, and what it says about the application's claims.
+    fn judge_mismatch(&mut self, pushed: &PushSummary, actual: Option<Position>) {
+        let mut effect = Effect::Mismatch(actual);
+        match (pushed.base.filter(|_| !self.is_at_least_once()), actual) {
+            (None, _) => {}
+            (Some(base), Some(actual)) if has_advanced(base, actual) => {
+                if self.claims.has_setback() {
+                    // The commit was only late, so the next push needs no backoff.
+                    self.failures.delays.reset();
+                }
+                let has_records = records_before(&pushed.runs, actual.offset) > 0;
+                self.claims.record_proof(actual, has_records);
+            }
+            (Some(from), actual) => {
+                self.claims.record_setback(from, actual);
+                effect = actual.map_or(effect, |to| Effect::WentBack { from, to });
+            }
+        }
+        self.effects.push(effect);
     }
 
     /// Handles a failed push of an at-least-once subscription.
@@ -258,9 +329,10 @@ impl Delivery {
     /// Reports a failed push, and remembers it unless it was a position check.
     fn record_failure(&mut self, pushed: &PushSummary, cause: RetryCause, error: &str) {
         let described = pushed.describe(error);
-        if pushed.records() > 0 || pushed.is_move {
+        if pushed.records() > 0 || pushed.is_move || cause == RetryCause::NotStored {
             let has_seen_records = match cause {
-                RetryCause::Push(PushFailure::Failed | PushFailure::Timeout) => true,
+                RetryCause::Push(PushFailure::Failed | PushFailure::Timeout)
+                | RetryCause::NotStored => true,
                 // Any outage can break one push. Before the second, the application has responded
                 // to a position check.
                 RetryCause::Push(PushFailure::Unreachable) => {

@@ -173,7 +173,7 @@ impl Delivery {
 
     pub(super) fn report_push(&mut self, content: &PushContent) {
         self.progress.activity = Activity::Pushing;
-        // The Writer moves leases by this count, so a retry keeps the one that the adapter has failed on.
+        // The adapter has failed on one record, however many the retry has.
         let is_retry = self.failures.push.is_some() && content.records > 0;
         if !(is_retry && self.is_at_least_once()) {
             self.progress.push_records = content.records;

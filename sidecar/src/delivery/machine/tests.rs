@@ -4,11 +4,11 @@ mod model;
 
 use proptest::prelude::*;
 use proptest::sample::select;
-use pyramid_protocol::Shard;
 use pyramid_protocol::pb::v1::PushState;
+use pyramid_protocol::{Shard, ShardCount};
 
 use self::model::Incident::*;
-use self::model::Kind::{Foreign, Good, Poison};
+use self::model::Kind::{Foreign, Good, Poison, Swallowed};
 use self::model::{Fault, Incident, Kind, Model, at};
 use crate::delivery::action::{Action, Effect, Slot};
 use crate::status::RetryCause;
@@ -260,6 +260,81 @@ fn idle_stream_notices_a_restore_and_alerts_the_others() {
         model.run_until(|model| model.database.records == [0]);
         assert!(model.effects.contains(&Effect::CheckAll));
     }
+}
+
+#[test]
+fn record_that_is_accepted_but_not_stored_is_failing() {
+    for shard in [Shard::WHOLE, first_of_two()] {
+        let mut model = model_with(shard, &[Good]);
+        model.run_until(is_idle);
+        for kind in [Good, Swallowed, Good] {
+            model.inject(Append(kind));
+        }
+        model.run_until(|model| model.delivery.status().failing_record_message.is_some());
+        for _ in 0..200 {
+            model.step();
+            let status = model.delivery.status();
+            assert_eq!(status.state, PushState::Retrying);
+            assert_eq!(status.accepted, Some(at(0, 2)));
+            let expected =
+                "record at offset 2: the application accepted the push, but did not store";
+            assert!(status.message.starts_with(expected), "{}", status.message);
+        }
+        model.heal();
+        assert_eq!(model.database.records, [0, 1, 2, 3]);
+    }
+}
+
+#[test]
+fn new_holder_does_not_believe_the_first_claim() {
+    let mut model = model_with(Shard::WHOLE, &[Swallowed]);
+    for incident in [RestartPusher, ToggleLease, TogglePause] {
+        model.inject(incident);
+        model.step();
+        model.inject(incident);
+        model.run_until(|model| {
+            let status = model.delivery.status();
+            assert_ne!(status.accepted, Some(at(0, 1)));
+            status.state == PushState::Retrying
+        });
+    }
+}
+
+#[test]
+fn restores_and_late_commits_are_no_failures() {
+    for shard in [Shard::WHOLE, first_of_two()] {
+        let mut model = model_with(shard, &[Good]);
+        model.run_until(is_idle);
+        model.inject(BackUp);
+        for records in 2..20 {
+            model.inject(Append(Good));
+            model.inject(Restore);
+            model.run_until(|model| {
+                let is_doubted = sends_records(model) && model.delivery.claims.has_setback();
+                // After a restore, the first claim is the second one from the same position.
+                let is_past_backup = model.database.records.len() > 1;
+                if is_doubted && is_past_backup && model.late_commit.is_none() {
+                    model.inject(Fail(Fault::LateCommit));
+                }
+                assert_ne!(model.delivery.status().state, PushState::Retrying);
+                is_idle(model) && model.database.records.len() == records
+            });
+        }
+    }
+}
+
+#[test]
+fn split_by_a_pusher_with_a_newer_assignment_is_no_halt() {
+    let mut model = model_with(Shard::WHOLE, &[Good]);
+    model.run_until(is_idle);
+    let marker = ShardCount::new(2).unwrap().split_marker(at(0, 1));
+    model.database.position = Some(marker);
+    model.run_until(|model| matches!(model.action, Action::BackOff(_)));
+    assert_eq!(model.delivery.status().state, PushState::Asking);
+    let is_halt = |effect: &Effect| matches!(effect, Effect::Halted { .. });
+    assert!(!model.effects.iter().any(is_halt));
+    // No new assignment arrives.
+    model.run_until(is_in(PushState::HaltedShardMismatch));
 }
 
 #[test]

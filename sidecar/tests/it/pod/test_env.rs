@@ -155,7 +155,7 @@ impl TestEnv {
     pub(crate) fn subscription(&mut self, name: &str, writer: &str, application: SocketAddr) {
         let writer = format!("system/{writer}");
         let key = SubscriptionRoute {
-            writer,
+            writer: Some(writer),
             port: application.port(),
             ..Default::default()
         };
@@ -198,6 +198,8 @@ impl TestEnv {
             kafka: None,
             ops: ANY_PORT,
             readiness: Readiness::CaughtUp,
+            pod_ip: [127, 0, 0, 1].into(),
+            container_probes: Vec::new(),
             bootstrap: self.path("bootstrap"),
             token: self.path("token"),
             identity: self.path("identity"),

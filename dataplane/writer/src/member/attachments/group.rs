@@ -112,6 +112,7 @@ impl AttachedCall {
             last_message_at: self.pusher.last_message_at,
             lease_duration: self.lease_duration,
             health: self.pusher.health,
+            has_accepted_records: self.pusher.has_accepted_records,
             reports: &self.pusher.reports,
             has_reported: self.has_reported,
             load_elsewhere: self.pod_load.load(Ordering::Relaxed) - self.load,
@@ -352,6 +353,7 @@ impl Group {
         let mut needs_update = was_late || !call.has_reported || pusher.health != report.health();
         pusher.last_message_at = now;
         pusher.health = report.health();
+        pusher.has_accepted_records = report.has_accepted_records;
         pusher.append_error = truncate(&report.append_error, REPORT_TEXT_BYTES_MAX).to_owned();
         call.has_reported = true;
         for stream in &report.streams {

@@ -39,6 +39,8 @@ pub(crate) struct Pusher {
     pub(crate) reports: Arc<BTreeMap<String, pb::StreamReport>>,
     /// Whether the pusher's application responds.
     pub(crate) health: ApplicationHealth,
+    /// Whether that application has ever accepted a record from the pusher.
+    pub(crate) has_accepted_records: bool,
     /// The reason why appends through the pusher are failing, or an empty string.
     pub(crate) append_error: String,
     /// When the pusher last sent a message.

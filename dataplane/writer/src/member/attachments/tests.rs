@@ -162,6 +162,7 @@ async fn pusher_is_listed_while_it_is_attached() {
         uid: String::new(),
         reports: Arc::new([("a".to_owned(), report.streams[0].clone())].into()),
         health: ApplicationHealth::Healthy,
+        has_accepted_records: false,
         append_error: String::new(),
         last_message_at: Instant::now(),
     };

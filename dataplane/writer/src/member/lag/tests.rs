@@ -139,6 +139,7 @@ fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamRep
                 .collect(),
         ),
         health: pb::ApplicationHealth::Unspecified,
+        has_accepted_records: false,
         append_error: String::new(),
         last_message_at: Instant::now(),
     }

@@ -10,6 +10,7 @@ const STEPS_PER_SECOND: u32 = 4;
 struct Pod {
     name: String,
     health: ApplicationHealth,
+    has_accepted_records: bool,
     /// The state that it reports for its streams while its application is not down.
     state: PushState,
     /// Whether its pushes are in flight, so that it cannot release a stream.
@@ -26,12 +27,16 @@ struct Model {
     now: Instant,
     may_grant: bool,
     subscription: stored::Subscription,
+    cursors: BTreeSet<String>,
     pods: BTreeMap<u64, Pod>,
     next_id: u64,
-    /// The offset that applications report. Those that are down have failed at 0 to 10.
+    /// The number of a lease's own records that applications have accepted. Those that are down have
+    /// failed at 0 to 10.
     offset: u64,
     /// If set, an application is down exactly while it has this stream.
-    poison: Option<&'static str>,
+    poison: Option<String>,
+    /// If set, every application fails the pushes of this stream, and of no other.
+    bad_record: Option<String>,
     moves: Vec<Move>,
 }
 
@@ -42,6 +47,7 @@ fn candidate(id: u64, pod: &Pod) -> Candidate<'_> {
         pod: &pod.name,
         last_message_at: pod.last_message_at,
         health: pod.health,
+        has_accepted_records: pod.has_accepted_records,
         reports: &pod.reports,
         has_reported: true,
         load_elsewhere: pod.load_elsewhere,
@@ -49,28 +55,44 @@ fn candidate(id: u64, pod: &Pod) -> Candidate<'_> {
 }
 
 impl Model {
-    /// Starts with streams `0000`, `0001` and so on, and with healthy pods that share them.
-    fn new(streams: usize, pods: usize) -> Self {
-        let streams = (0..streams).map(|number| format!("{number:04}")).collect();
+    /// Starts with this many leases, and with healthy pods that share them. The streams are named
+    /// `0000`, `0001` and so on, and the last one may lack some of its shards.
+    fn new(leases: usize, pods: usize, shards: u32) -> Self {
+        let streams = 0..leases.div_ceil(shards as usize);
         let mut model = Self {
             table: LeaseTable::default(),
             now: Instant::now(),
             may_grant: true,
             subscription: stored::Subscription {
-                streams,
+                streams: streams.map(|number| format!("{number:04}")).collect(),
                 ..Default::default()
             },
+            cursors: BTreeSet::new(),
             pods: BTreeMap::new(),
             next_id: 1,
             offset: 0,
             poison: None,
+            bad_record: None,
             moves: Vec::new(),
         };
+        model.raise(shards);
+        model.cursors = model.cursors.into_iter().take(leases).collect();
         for _ in 0..pods {
             model.add(Healthy);
         }
         model.run(1);
         model
+    }
+
+    fn raise(&mut self, shards: u32) {
+        self.subscription.shards = if shards > 1 { shards } else { 0 };
+        let cursors = self.subscription.cursors();
+        let names = cursors.map(|(stream, shard)| cursor_name(stream, shard.to_field()));
+        self.cursors = names.collect();
+    }
+
+    fn cursor(&self, index: usize) -> String {
+        self.cursors.iter().nth(index).unwrap().clone()
     }
 
     fn add(&mut self, health: ApplicationHealth) -> &mut Pod {
@@ -79,6 +101,7 @@ impl Model {
         self.pods.entry(id).or_insert(Pod {
             name: id.to_string(),
             health,
+            has_accepted_records: false,
             state: PushState::Waiting,
             is_busy: false,
             is_silent: false,
@@ -111,7 +134,7 @@ impl Model {
         let mut pushed = BTreeSet::new();
         for (id, pod) in self.pods.iter_mut().filter(|(_, pod)| !pod.is_silent) {
             let leased = leased.remove(id).unwrap_or_default();
-            if let Some(poison) = self.poison {
+            if let Some(poison) = self.poison.as_deref() {
                 pod.health = if leased.contains(&poison) {
                     Down
                 } else {
@@ -125,27 +148,34 @@ impl Model {
                     }
                     report.state = PushState::Standby.into();
                     report.accepted = None;
+                    report.keeps_failing = false;
                 });
             }
-            let (state, offset) = if pod.health == Down {
-                (PushState::Retrying, 0)
-            } else {
-                (pod.state, self.offset)
-            };
+            let shard = self.subscription.cursors().next().unwrap().1.to_field();
+            let spacing = shard.map_or(1, |it| u64::from(it.count));
             for stream in leased {
+                let (state, offset) = if pod.health == Down {
+                    (PushState::Retrying, 0)
+                } else if self.bad_record.as_deref() == Some(stream) {
+                    (PushState::Retrying, self.offset)
+                } else {
+                    (pod.state, self.offset)
+                };
                 let report = pod.reports.entry(stream.to_owned()).or_default();
+                // A shard first reports its stored position, and then passes the records of others.
+                let has_to_pass = shard.is_some() && report.accepted.is_none();
                 report.set_state(state);
+                report.shard = shard;
                 report.accepted = Some(pb::Position {
-                    offset,
+                    offset: (offset * spacing).saturating_sub(has_to_pass.into()),
                     ..Default::default()
                 });
                 report.push_records = 10;
+                let is_retrying = state == PushState::Retrying;
                 let retrying_ms = report.retrying_ms + u64::from(1_000 / STEPS_PER_SECOND);
-                report.retrying_ms = if state == PushState::Retrying {
-                    retrying_ms
-                } else {
-                    0
-                };
+                report.retrying_ms = if is_retrying { retrying_ms } else { 0 };
+                report.keeps_failing = report.retrying_ms >= 15_000;
+                pod.has_accepted_records |= !is_retrying;
             }
             for (stream, report) in &pod.reports {
                 let is_pushing = report.state() != PushState::Standby && pod.health != Down;
@@ -164,9 +194,13 @@ impl Model {
             .iter()
             .map(|(id, pod)| candidate(*id, pod))
             .collect();
-        let changes = self
-            .table
-            .update(self.now, self.may_grant, &self.subscription, &all);
+        let changes = self.table.place(
+            self.now,
+            self.may_grant,
+            &self.subscription,
+            &self.cursors,
+            &all,
+        );
         self.moves.extend(changes.moves);
         let mut indexed = 0;
         for (id, streams) in self.table.holders.0.values().flatten() {
@@ -220,8 +254,46 @@ impl Model {
     }
 }
 
-#[test]
-fn free_streams_go_to_the_healthiest_pods() {
+/// Runs each test with leases of whole streams, and with as many leases of shards.
+macro_rules! with_and_without_shards {
+    ($($test:ident,)*) => {
+        mod whole_streams {
+            $(#[test] fn $test() { super::$test(1); })*
+        }
+        mod shards {
+            $(#[test] fn $test() { super::$test(8); })*
+        }
+    };
+}
+
+with_and_without_shards! {
+    free_streams_go_to_the_healthiest_pods,
+    stream_fails_over_only_from_down_to_healthy,
+    lease_of_a_silent_pusher_lasts_three_seconds,
+    new_pod_gets_streams_once_it_is_healthy,
+    only_working_streams_move_for_balance,
+    pod_that_accepts_no_records_returns_its_streams,
+    pod_that_starts_failing_later_loses_its_streams,
+    failover_prefers_a_pod_that_has_accepted_records,
+    last_failover_does_not_return_to_a_bad_release,
+    bad_record_moves_twice_and_then_stays,
+    pod_in_a_slow_crash_loop_gets_no_streams_back,
+    pause_of_the_leader_moves_no_stream,
+    holder_finishes_its_push_before_a_stream_moves,
+    failover_does_not_wait_for_a_push_that_hangs,
+    stream_returns_if_its_target_fails_during_the_move,
+    thousand_streams_spread_with_the_fewest_moves,
+    load_in_other_subscriptions_breaks_ties,
+    rolling_update_ends_evenly,
+    poison_record_stops_moving_and_ends_up_alone,
+    stream_fails_over_again_after_the_failed_push,
+    retry_allows_more_failovers,
+    failovers_outlast_the_holder_and_the_leader,
+    reconnecting_pod_keeps_its_leases,
+    random_histories_converge_and_then_stand_still,
+}
+
+fn free_streams_go_to_the_healthiest_pods(shards: u32) {
     for (healths, loads) in [
         ([Healthy, Healthy, Healthy], [2, 2, 1]),
         ([Recovering, Healthy, Healthy], [0, 3, 2]),
@@ -229,7 +301,7 @@ fn free_streams_go_to_the_healthiest_pods() {
         ([Down, Unspecified, Unspecified], [0, 3, 2]),
         ([Down, Down, Down], [2, 2, 1]),
     ] {
-        let mut model = Model::new(5, 0);
+        let mut model = Model::new(5, 0, shards);
         for health in healths {
             model.add(health);
         }
@@ -242,14 +314,13 @@ fn free_streams_go_to_the_healthiest_pods() {
     }
 }
 
-#[test]
-fn stream_fails_over_only_from_down_to_healthy() {
+fn stream_fails_over_only_from_down_to_healthy(shards: u32) {
     let all = [Healthy, Recovering, Unspecified, Down];
     for (holder, standby) in all
         .into_iter()
         .flat_map(|one| all.map(|other| (one, other)))
     {
-        let mut model = Model::new(1, 2);
+        let mut model = Model::new(1, 2, shards);
         model.pod(1).health = holder;
         model.pod(2).health = standby;
         model.run(30);
@@ -263,9 +334,8 @@ fn stream_fails_over_only_from_down_to_healthy() {
     }
 }
 
-#[test]
-fn lease_of_a_silent_pusher_lasts_three_seconds() {
-    let mut model = Model::new(1, 2);
+fn lease_of_a_silent_pusher_lasts_three_seconds(shards: u32) {
+    let mut model = Model::new(1, 2, shards);
     model.pod(1).is_silent = true;
     for _ in 1..3 * STEPS_PER_SECOND {
         model.step();
@@ -275,7 +345,7 @@ fn lease_of_a_silent_pusher_lasts_three_seconds() {
     assert_eq!(model.loads(), [0, 1]);
     model.pod(1).is_silent = false;
     model.run(30);
-    let stream = "0000".into();
+    let stream = model.cursor(0);
     let from = "1".into();
     let to = "2".into();
     assert_eq!(
@@ -289,9 +359,8 @@ fn lease_of_a_silent_pusher_lasts_three_seconds() {
     );
 }
 
-#[test]
-fn new_pod_gets_streams_once_it_is_healthy() {
-    let mut model = Model::new(6, 1);
+fn new_pod_gets_streams_once_it_is_healthy(shards: u32) {
+    let mut model = Model::new(6, 1, shards);
     for health in [Unspecified, Down, Recovering] {
         model.add(health);
     }
@@ -304,8 +373,7 @@ fn new_pod_gets_streams_once_it_is_healthy() {
     assert_eq!(model.reasons(), [MoveReason::Balance; 4]);
 }
 
-#[test]
-fn only_working_streams_move_for_balance() {
+fn only_working_streams_move_for_balance(shards: u32) {
     for (state, paused, loads) in [
         (PushState::Waiting, false, [2, 2]),
         (PushState::Pushing, false, [2, 2]),
@@ -314,7 +382,7 @@ fn only_working_streams_move_for_balance() {
         (PushState::Retrying, false, [4, 0]),
         (PushState::HaltedRejected, false, [4, 0]),
     ] {
-        let mut model = Model::new(4, 1);
+        let mut model = Model::new(4, 1, shards);
         model.pod(1).state = state;
         model.subscription.paused = paused;
         model.add(Healthy);
@@ -323,9 +391,9 @@ fn only_working_streams_move_for_balance() {
     }
 }
 
-#[test]
-fn pod_that_accepts_no_records_returns_its_streams() {
-    let mut model = Model::new(100, 1);
+fn pod_that_accepts_no_records_returns_its_streams(shards: u32) {
+    let mut model = Model::new(100, 1, shards);
+    model.offset = 1;
     model.add(Healthy).state = PushState::Retrying;
     let shared = [100 - BALANCE_MOVES_MAX, BALANCE_MOVES_MAX];
     // It gets another chance after 30 s, 2 minutes and 8 minutes.
@@ -340,24 +408,57 @@ fn pod_that_accepts_no_records_returns_its_streams() {
             model.step();
         }
     }
-    assert!(model.reasons().contains(&MoveReason::NoProgress));
 }
 
-#[test]
-fn stream_that_has_worked_on_its_new_pod_stays_when_it_fails() {
-    let mut model = Model::new(2, 1);
-    model.add(Healthy);
-    model.run(3);
-    model.offset = 1;
-    model.run(1);
-    model.pod(2).state = PushState::Retrying;
+fn pod_that_starts_failing_later_loses_its_streams(shards: u32) {
+    let mut model = Model::new(8, 2, shards);
     model.run(60);
-    assert_eq!(model.reasons(), [MoveReason::Balance]);
+    model.pod(2).state = PushState::Retrying;
+    model.run(14);
+    assert_eq!(model.loads(), [4, 4]);
+    model.run(2);
+    assert_eq!(model.loads(), [8, 0]);
+    assert_eq!(model.reasons(), [MoveReason::Failover; 4]);
 }
 
-#[test]
-fn pod_in_a_slow_crash_loop_gets_no_streams_back() {
-    let mut model = Model::new(12, 2);
+fn failover_prefers_a_pod_that_has_accepted_records(shards: u32) {
+    let mut model = Model::new(2, 2, shards);
+    for _ in 0..3 {
+        model.add(Healthy).state = PushState::Retrying;
+    }
+    model.pod(2).state = PushState::Retrying;
+    model.run(16);
+    assert_eq!((&*model.moves[0].from, &*model.moves[0].to), ("2", "1"));
+}
+
+fn last_failover_does_not_return_to_a_bad_release(shards: u32) {
+    let mut model = Model::new(1, 0, shards);
+    model.add(Healthy).state = PushState::Retrying;
+    model.run(1);
+    let working = model.add(Healthy);
+    working.has_accepted_records = true;
+    working.state = PushState::Retrying;
+    model.run(600);
+    assert_eq!((model.loads(), model.moves.len()), (vec![0, 1], 1));
+}
+
+fn bad_record_moves_twice_and_then_stays(shards: u32) {
+    for pods in 2..=5 {
+        let mut model = Model::new(10, pods, shards);
+        let cursor = model.cursor(3);
+        model.bad_record = Some(cursor.clone());
+        model.offset = 1;
+        model.run(600);
+        let moves = model.moves.iter().filter(|it| it.stream == cursor);
+        let reasons: Vec<_> = moves.map(|it| it.reason).collect();
+        let expected = [MoveReason::Failover, MoveReason::LastFailover];
+        assert_eq!(reasons, expected, "{pods}");
+        assert!(model.moves.len() <= 4, "{:?}", model.moves);
+    }
+}
+
+fn pod_in_a_slow_crash_loop_gets_no_streams_back(shards: u32) {
+    let mut model = Model::new(12, 2, shards);
     for _ in 0..10 {
         model.pod(2).health = Down;
         model.run(25);
@@ -369,9 +470,8 @@ fn pod_in_a_slow_crash_loop_gets_no_streams_back() {
     assert_eq!(model.loads(), [6, 6]);
 }
 
-#[test]
-fn pause_of_the_leader_moves_no_stream() {
-    let mut model = Model::new(24, 3);
+fn pause_of_the_leader_moves_no_stream(shards: u32) {
+    let mut model = Model::new(24, 3, shards);
     model.now += 2 * LEASE_DURATION;
     for silent in [[true, true], [false, true], [false, false]] {
         [model.pod(2).is_silent, model.pod(3).is_silent] = silent;
@@ -380,9 +480,8 @@ fn pause_of_the_leader_moves_no_stream() {
     assert_eq!((model.loads(), model.reasons()), (vec![8; 3], vec![]));
 }
 
-#[test]
-fn holder_finishes_its_push_before_a_stream_moves() {
-    let mut model = Model::new(100, 1);
+fn holder_finishes_its_push_before_a_stream_moves(shards: u32) {
+    let mut model = Model::new(100, 1, shards);
     model.pod(1).is_busy = true;
     model.add(Healthy);
     model.run(60);
@@ -392,9 +491,8 @@ fn holder_finishes_its_push_before_a_stream_moves() {
     assert_eq!(model.streams_of(2).len(), BALANCE_MOVES_MAX);
 }
 
-#[test]
-fn failover_does_not_wait_for_a_push_that_hangs() {
-    let mut model = Model::new(1, 2);
+fn failover_does_not_wait_for_a_push_that_hangs(shards: u32) {
+    let mut model = Model::new(1, 2, shards);
     model.pod(1).is_busy = true;
     model.pod(1).health = Down;
     model.run(3);
@@ -403,9 +501,8 @@ fn failover_does_not_wait_for_a_push_that_hangs() {
     assert_eq!(model.loads(), [0, 1]);
 }
 
-#[test]
-fn stream_returns_if_its_target_fails_during_the_move() {
-    let mut model = Model::new(2, 1);
+fn stream_returns_if_its_target_fails_during_the_move(shards: u32) {
+    let mut model = Model::new(2, 1, shards);
     model.add(Healthy);
     model.step();
     assert_eq!(model.loads(), [1, 0]);
@@ -414,9 +511,8 @@ fn stream_returns_if_its_target_fails_during_the_move() {
     assert_eq!((model.loads(), model.reasons()), (vec![2, 0], vec![]));
 }
 
-#[test]
-fn thousand_streams_spread_with_the_fewest_moves() {
-    let mut model = Model::new(1_024, 1);
+fn thousand_streams_spread_with_the_fewest_moves(shards: u32) {
+    let mut model = Model::new(1_024, 1, shards);
     for _ in 1..50 {
         model.add(Healthy);
     }
@@ -429,8 +525,7 @@ fn thousand_streams_spread_with_the_fewest_moves() {
     assert_eq!(model.moves.len(), 1_024 - 21);
 }
 
-#[test]
-fn load_in_other_subscriptions_breaks_ties() {
+fn load_in_other_subscriptions_breaks_ties(shards: u32) {
     for (streams, elsewhere, loads) in [
         (1, [0, 0], [1, 0]),
         (1, [5, 5], [1, 0]),
@@ -438,7 +533,7 @@ fn load_in_other_subscriptions_breaks_ties() {
         (2, [9, 0], [1, 1]),
         (2, [0, 9], [1, 1]),
     ] {
-        let mut model = Model::new(streams, 1);
+        let mut model = Model::new(streams, 1, shards);
         model.pod(1).load_elsewhere = elsewhere[0];
         model.add(Healthy).load_elsewhere = elsewhere[1];
         model.run(10);
@@ -450,9 +545,8 @@ fn load_in_other_subscriptions_breaks_ties() {
     }
 }
 
-#[test]
-fn rolling_update_ends_evenly() {
-    let mut model = Model::new(12, 3);
+fn rolling_update_ends_evenly(shards: u32) {
+    let mut model = Model::new(12, 3, shards);
     for old in 1..=3 {
         model.add(Recovering);
         model.run(3);
@@ -465,13 +559,13 @@ fn rolling_update_ends_evenly() {
     assert_eq!(model.loads(), [4, 4, 4]);
 }
 
-#[test]
-fn poison_record_stops_moving_and_ends_up_alone() {
+fn poison_record_stops_moving_and_ends_up_alone(shards: u32) {
     for pods in 2..=5 {
-        for (state, poison) in [(PushState::Waiting, "0000"), (PushState::Pushing, "0007")] {
-            let mut model = Model::new(10, pods);
+        for (state, poison) in [(PushState::Waiting, 0), (PushState::Pushing, 7)] {
+            let mut model = Model::new(10, pods, shards);
             model.pods.values_mut().for_each(|pod| pod.state = state);
-            model.poison = Some(poison);
+            let poison = model.cursor(poison);
+            model.poison = Some(poison.clone());
             model.offset = 10;
             model.run(60);
             let of_poison = model.moves.iter().filter(|it| it.stream == poison);
@@ -489,24 +583,23 @@ fn poison_record_stops_moving_and_ends_up_alone() {
 }
 
 /// Returns a model whose only stream has used up its failovers, and is on pod 1, which is down.
-fn after_last_failover() -> Model {
-    let mut model = Model::new(1, 2);
-    model.poison = Some("0000");
+fn after_last_failover(shards: u32) -> Model {
+    let mut model = Model::new(1, 2, shards);
+    model.poison = Some(model.cursor(0));
     model.run(60);
     model.poison = None;
     assert_eq!((model.loads(), model.moves.len()), (vec![1, 0], 2));
     model
 }
 
-#[test]
-fn stream_fails_over_again_after_the_failed_push() {
+fn stream_fails_over_again_after_the_failed_push(shards: u32) {
     for (state, offset, loads) in [
         (PushState::Pushing, 9, [1, 0]),
         (PushState::Pushing, 10, [0, 1]),
         (PushState::Waiting, 0, [0, 1]),
         (PushState::HaltedRejected, 0, [0, 1]),
     ] {
-        let mut model = after_last_failover();
+        let mut model = after_last_failover(shards);
         model.offset = offset;
         model.pod(1).state = state;
         for health in [Healthy, Down] {
@@ -517,18 +610,16 @@ fn stream_fails_over_again_after_the_failed_push() {
     }
 }
 
-#[test]
-fn retry_allows_more_failovers() {
-    let mut model = after_last_failover();
+fn retry_allows_more_failovers(shards: u32) {
+    let mut model = after_last_failover(shards);
     model.subscription.retry_token = "again".into();
     model.run(1);
     assert_eq!(model.loads(), [0, 1]);
 }
 
-#[test]
-fn failovers_outlast_the_holder_and_the_leader() {
-    let mut model = after_last_failover();
-    model.poison = Some("0000");
+fn failovers_outlast_the_holder_and_the_leader(shards: u32) {
+    let mut model = after_last_failover(shards);
+    model.poison = Some(model.cursor(0));
     model.add(Healthy);
     model.leave(1);
     model.run(60);
@@ -538,9 +629,8 @@ fn failovers_outlast_the_holder_and_the_leader() {
     assert_eq!(model.loads(), [1, 0]);
 }
 
-#[test]
-fn reconnecting_pod_keeps_its_leases() {
-    let mut model = Model::new(2, 2);
+fn reconnecting_pod_keeps_its_leases(shards: u32) {
+    let mut model = Model::new(2, 2, shards);
     let pod = model.pods.remove(&1).unwrap();
     model.pods.insert(3, pod);
     model.table.take_over("1", 3, model.now);
@@ -572,12 +662,11 @@ fn random_event(model: &mut Model, rng: &mut StdRng) {
     }
 }
 
-#[test]
-fn random_histories_converge_and_then_stand_still() {
+fn random_histories_converge_and_then_stand_still(shards: u32) {
     for seed in 0..50 {
         let mut rng = StdRng::seed_from_u64(seed);
         let streams = rng.random_range(1..30_usize);
-        let mut model = Model::new(streams, 1);
+        let mut model = Model::new(streams, 1, shards);
         for _ in 0..30 {
             random_event(&mut model, &mut rng);
             for _ in 0..rng.random_range(0..8_u8) {
@@ -619,9 +708,9 @@ fn random_histories_converge_and_then_stand_still() {
 
 #[test]
 fn raise_spreads_the_new_shards_at_once() {
-    let mut model = Model::new(1, 3);
+    let mut model = Model::new(1, 3, 1);
     for (shards, loads) in [(4, [2, 1, 1]), (32, [11, 11, 10])] {
-        model.subscription.shards = shards;
+        model.raise(shards);
         model.step();
         assert_eq!(model.loads(), loads);
         model.run(10);
@@ -631,8 +720,8 @@ fn raise_spreads_the_new_shards_at_once() {
 
 #[test]
 fn new_pods_get_shards_of_every_stream() {
-    let mut model = Model::new(2, 1);
-    model.subscription.shards = 8;
+    let mut model = Model::new(2, 1, 1);
+    model.raise(8);
     model.run(1);
     for (pods, each) in [(1, 4), (2, 2)] {
         for _ in 0..pods {
@@ -653,14 +742,8 @@ fn new_pods_get_shards_of_every_stream() {
 
 #[test]
 fn failed_push_of_a_shard_spans_the_records_of_others() {
-    let mut model = Model::new(1, 1);
-    model.subscription.shards = 4;
-    model.run(1);
-    let pod = model.pod(1);
-    pod.reports
-        .values_mut()
-        .for_each(|it| it.shard = Some(pb::Shard { index: 0, count: 4 }));
-    pod.health = Down;
+    let mut model = Model::new(4, 1, 4);
+    model.pod(1).health = Down;
     model.add(Healthy).state = PushState::Pushing;
     model.run(5);
     let failovers: Vec<_> = model

@@ -95,6 +95,12 @@ impl LiveSlot {
         wanted.is_some() && spec.is_some_and(|spec| spec.storage_class_name != *wanted)
     }
 
+    /// Returns whether the claim has no `StorageClass`, as in a cluster without a default one.
+    pub(crate) fn lacks_class(&self) -> bool {
+        let spec = self.claim.as_ref().and_then(|claim| claim.spec.as_ref());
+        spec.is_some_and(|spec| spec.storage_class_name.is_none())
+    }
+
     fn observe_pod(&self, pod: &Pod, set: Option<&StatefulSet>, now: Timestamp) -> ObservedPod {
         let owner = controller_owner(&pod.metadata).map(|owner| &owner.uid);
         let ready = self

@@ -154,6 +154,11 @@ impl StatusInputs<'_> {
             _ if !pod.is_running && !self.observed.missing_inputs.is_empty() => {
                 format!("missing {}", self.describe_missing_inputs())
             }
+            _ if live.lacks_class() && slot.live_claim().is_none() => {
+                "its claim has no StorageClass; set spec.storage.storageClassName, or create a \
+                 default StorageClass"
+                    .to_owned()
+            }
             _ => pod_problem(live).unwrap_or_else(|| "it does not respond".to_owned()),
         };
         Some(truncate_detail(&problem).to_owned())

@@ -1210,6 +1210,22 @@ fn pod_problem_quotes_the_kubernetes_status() {
 }
 
 #[test]
+fn pending_claim_without_a_class_names_the_setting() {
+    for (class, is_named) in [(None, true), (Some("fast".to_owned()), false)] {
+        let mut one = Deployment::new(1);
+        let slot = &mut one.live.slots[0];
+        slot.response = None;
+        let claim = slot.claim.as_mut().unwrap();
+        claim.status = None;
+        claim.spec.as_mut().unwrap().storage_class_name = class;
+        let status = one.status();
+        let text = &find(&status.conditions, "StorageReady").unwrap().message;
+        let advice = "set spec.storage.storageClassName";
+        assert_eq!(text.contains(advice), is_named, "{text}");
+    }
+}
+
+#[test]
 fn last_log_message_handles_text_and_json() {
     let warn = r#"{"timestamp":"t","level":"WARN","message":"slow","error":"e"}"#;
     for (log, expected) in [

@@ -63,12 +63,16 @@ pub(super) enum Kind {
     Poison,
     /// The record belongs to another shard, or is erased.
     Foreign,
+    /// The application rolls back every push with this record, but accepts it.
+    Swallowed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     CrashBeforeCommit,
     CrashAfterCommit,
+    /// The application accepts the push, and commits it only before the next one with records.
+    LateCommit,
     Timeout,
     NotReady,
     AcceptsOneRecord,
@@ -233,6 +237,7 @@ pub(super) struct Model {
     environment: Environment,
     fault: Option<Fault>,
     late_pushes: Vec<pb::PushRequest>,
+    pub(super) late_commit: Option<pb::PushRequest>,
     skips: Vec<pb::Skip>,
     /// The records that were ever skipped, parked or in the database, and the targets of all moves.
     skipped: BTreeSet<usize>,
@@ -277,6 +282,7 @@ impl Model {
             environment,
             fault: None,
             late_pushes: Vec::new(),
+            late_commit: None,
             skips: Vec::new(),
             skipped: BTreeSet::new(),
             parked: BTreeSet::new(),
@@ -423,7 +429,7 @@ impl Model {
     /// Ends all faults, and checks that the advice of the status leads to the end of the stream.
     pub(super) fn heal(&mut self) {
         for kind in &mut self.stream.kinds {
-            if *kind == Kind::Poison {
+            if matches!(kind, Kind::Poison | Kind::Swallowed) {
                 *kind = Kind::Good;
             }
         }
@@ -544,6 +550,7 @@ impl Model {
                 Event::Probed(refusal.map_or(Probe::Readable, Probe::Refused))
             }
             Action::Resolve => Event::Resolved(Ok(self.resolve())),
+            Action::Verify => Event::Verified(Ok(self.database.position)),
             Action::CheckMarker => Event::MarkerChecked {
                 is_missing: self.database.position.is_none(),
             },
@@ -578,8 +585,17 @@ impl Model {
 
     fn push(&mut self, request: pb::PushRequest) -> Result<Option<Response>, application::Error> {
         let address = "app".to_owned();
+        let has_records = !request.batches.is_empty();
+        if let Some(open) = self.late_commit.take_if(|_| has_records) {
+            self.handle(&open, usize::MAX);
+        }
         match self.fault.take_if(|fault| *fault != Fault::WriterDown) {
             None | Some(Fault::WriterDown) => Ok(Some(self.handle(&request, usize::MAX))),
+            Some(Fault::LateCommit) => {
+                let next = request.next;
+                self.late_commit = Some(request);
+                Ok(Some(Response::Accepted(pb::Accepted { next })))
+            }
             Some(Fault::AcceptsOneRecord) => Ok(Some(self.handle(&request, 1))),
             Some(Fault::NotReady) => Ok(Some(Response::NotReady(pb::NotReady::default()))),
             Some(Fault::EmptyResponse) => Ok(None),
@@ -621,7 +637,14 @@ impl Model {
                 reason: "poison".to_owned(),
             });
         }
+        let is_swallowed = |it: &(Offset, usize)| self.stream.kinds[it.1] == Kind::Swallowed;
         match request.omitted.as_ref().map(pb::Omitted::cause) {
+            None if records.iter().any(is_swallowed) => {
+                // The pusher may believe an application that has worked, until it is disproved.
+                if !self.delivery.claims.has_setback() {
+                    self.committed.extend(records.iter().map(|it| it.1));
+                }
+            }
             None if stored.is_none() => {
                 assert!(next.offset <= self.stream.start().offset);
                 self.start_at(next);

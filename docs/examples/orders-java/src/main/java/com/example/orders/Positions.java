@@ -47,6 +47,11 @@ class Positions {
     return Optional.of(mismatch.build());
   }
 
+  /** Declares that all records are applied. Without it, the database refuses the commit. */
+  void finish() {
+    jdbc.queryForList("SELECT pyramid_finish()");
+  }
+
   private void limitTransaction(int timeoutMs) {
     // This frees the connection if the database stops responding. The pool resets it afterwards.
     jdbc.execute(

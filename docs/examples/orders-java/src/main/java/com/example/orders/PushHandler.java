@@ -24,7 +24,7 @@ class PushHandler {
     this.positions = positions;
   }
 
-  // Without rollbackFor, a checked exception would commit the positions, and lose the records.
+  // Without rollbackFor, Spring would try to commit after a checked exception.
   @Transactional(rollbackFor = Exception.class)
   public PushResponse handle(PushRequest push) {
     var mismatch = positions.advance(push);
@@ -32,6 +32,7 @@ class PushHandler {
       return PushResponse.newBuilder().setWrongOffset(mismatch.get()).build();
     }
     insertOrders(push);
+    positions.finish();
     var accepted = Accepted.newBuilder().setNext(push.getNext());
     return PushResponse.newBuilder().setAccepted(accepted).build();
   }

@@ -1,0 +1,11 @@
+# rejected by a rule: target.healthPath needs delivery.guarantee AtLeastOnce
+apiVersion: pyramid.dev/v1
+kind: Subscription
+metadata:
+  name: orders-projector
+spec:
+  streams:
+    - name: orders
+  target:
+    protocol: HTTP
+    healthPath: /healthz

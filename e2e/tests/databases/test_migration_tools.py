@@ -1,0 +1,149 @@
+"""Runs the lines of docs/reference/sql.md for each migration tool, with the real tool."""
+
+import os
+import re
+import textwrap
+
+from fixtures import HOST, PostgreSQL, TestCase, positions_of, run
+from harness import ROOT
+
+TOOLS = ROOT / ".tools"
+PYTHON = TOOLS / "python-orms/bin/python"
+POSITIONS = {"s:a": "7:0:1"}
+FLYWAY_PROGRAM = """
+class Migrate {
+  public static void main(String[] args) {
+    org.flywaydb.core.Flyway.configure().dataSource(args[0], "app", "").locations("filesystem:sql").load().migrate();
+  }
+}
+"""
+PRISMA_CONFIG = """
+import { PrismaPg } from "@prisma/adapter-pg";
+import { ColumnTypeEnum } from "@prisma/driver-adapter-utils";
+
+// The adapter splits a script at each semicolon, and cannot read the catalog's types "char" and name.
+const CATALOG_TYPES = { 18: ColumnTypeEnum.Character, 19: ColumnTypeEnum.Text };
+const TEXT = 25;
+
+class Adapter extends PrismaPg {
+  async connect() {
+    const connection = await super.connect();
+    connection.executeScript = async (script) => void (await connection.underlyingDriver().query(script));
+    const { queryRaw } = connection;
+    connection.queryRaw = async (query) => {
+      const { fields, rows } = await connection.performIO(query);
+      const known = fields.map((field) => (field.dataTypeID in CATALOG_TYPES ? { ...field, dataTypeID: TEXT } : field));
+      const result = await queryRaw.call({ performIO: async () => ({ fields: known, rows }) }, query);
+      return { ...result, columnTypes: fields.map((field, i) => CATALOG_TYPES[field.dataTypeID] ?? result.columnTypes[i]) };
+    };
+    return connection;
+  }
+}
+
+export default {
+  experimental: { adapter: true },
+  engine: "js",
+  adapter: async () => new Adapter({ connectionString: process.env.DATABASE_URL }),
+};
+"""
+PRISMA_SCHEMA = """
+datasource db {
+  provider = "postgresql"
+  url      = env("DATABASE_URL")
+}
+
+model Invoice {
+  id Int @id
+}
+"""
+
+
+def lines_for(tool):
+    section = (ROOT / "docs/reference/sql.md").read_text().split(f"\n### {tool}\n")[1].split("\n### ")[0]
+    return re.findall(r"(?s)```\w+\n(.*?)```", section)
+
+
+class MigrationTools(TestCase):
+    def setUp(self):
+        super().setUp()
+        self.db = PostgreSQL(self).create_database()
+
+    def shell(self, script):
+        """Runs commands in the test's directory, and returns their output."""
+        functions = f'alembic() {{ "{PYTHON}" -m alembic "$@"; }}; python() {{ "{PYTHON}" "$@"; }}'
+        environment = self.db.environment(PATH=f"{TOOLS}/nodejs:{TOOLS}/prisma/node_modules/.bin:{TOOLS}:{os.environ['PATH']}")
+        return run("sh", "-ec", f'cd "{self.directory}"; {functions}\n{script}', env=environment)
+
+    def edit(self, files, pattern, replacement):
+        [path] = self.directory.glob(files)
+        text, count = re.subn(pattern, replacement, path.read_text())
+        self.assertGreater(count, 0, f"{path} lacks {pattern}")
+        path.write_text(text)
+
+    def assert_push_is_stored(self):
+        with self.db.connect(autocommit=False) as connection:
+            connection.execute("SELECT pyramid_begin(3600000)")
+            connection.execute("""SELECT pyramid_advance('s:a', NULL, '{"s:a": "7:0:1"}')""")
+            connection.execute("SELECT pyramid_finish()")
+        self.assertEqual(positions_of(self.db), POSITIONS)
+
+    def test_alembic(self):
+        commands, upgrade, argument = lines_for("Alembic")
+        self.shell(f"alembic init migrations\n{commands}")
+        self.edit("alembic.ini", "(?m)^sqlalchemy.url.*", "sqlalchemy.url = " + self.db.url.replace(":", "+psycopg:", 1))
+        self.edit("migrations/env.py", "target_metadata = None", "import sqlalchemy\ntarget_metadata = sqlalchemy.MetaData()")
+        self.edit("migrations/versions/*_pyramid.py", r"(?s)def upgrade.*?pass\n", upgrade)
+        self.shell("alembic upgrade head")
+        self.assert_push_is_stored()
+
+        self.assertRaisesRegex(RuntimeError, "remove_table.*pyramid_positions", self.shell, "alembic check")
+        self.edit("migrations/env.py", r"context\.configure\(", rf"\g<0>{argument}")
+        self.shell("alembic revision --autogenerate; alembic upgrade head")
+        self.assertEqual(positions_of(self.db), POSITIONS)
+
+    def test_django(self):
+        commands, operations = lines_for("Django")
+        self.shell("python -m django startproject project .; python manage.py startapp shop")
+        database = {"ENGINE": "django.db.backends.postgresql", "HOST": HOST, "PORT": self.db.server.port, "USER": "app", "NAME": "shop"}
+        self.edit("project/settings.py", r"\Z", f"INSTALLED_APPS += ['shop']\nDATABASES = {dict(default=database)}\n")
+        self.shell(commands)
+        self.edit("shop/migrations/*_pyramid.py", r"(?s) *operations = .*", textwrap.indent(operations, " " * 4))
+        self.edit("shop/migrations/*_pyramid.py", r"\A", "from pathlib import Path\n")
+        self.shell("python manage.py migrate shop")
+        self.assert_push_is_stored()
+
+        self.edit("shop/models.py", r"\Z", "class Invoice(models.Model):\n    pass\n")
+        self.shell("python manage.py makemigrations; python manage.py migrate shop")
+        self.assertEqual(positions_of(self.db), POSITIONS)
+
+    def test_prisma(self):
+        commands, model = lines_for("Prisma")
+        # The variables keep Prisma from downloading its native engines, which the adapter replaces.
+        prisma = "CHECKPOINT_DISABLE=1 PRISMA_SCHEMA_ENGINE_BINARY=/bin/false PRISMA_QUERY_ENGINE_LIBRARY=/bin/false prisma"
+        self.shell(commands)
+        (self.directory / "node_modules").symlink_to(TOOLS / "prisma/node_modules")
+        (self.directory / "prisma.config.mjs").write_text(PRISMA_CONFIG)
+        (self.directory / "prisma/schema.prisma").write_text(PRISMA_SCHEMA + model)
+        self.shell(f"{prisma} migrate deploy")
+        self.assert_push_is_stored()
+
+        # `db push` hangs with this engine, so the test computes the difference that it would apply.
+        self.shell(f"{prisma} db pull --print | sed -n '/^datasource/,$p' > database.prisma")
+        diff = f"{prisma} migrate diff --script --from-schema-datamodel database.prisma --to-schema-datamodel prisma/schema.prisma"
+        script = self.shell(diff)
+        self.assertIn('CREATE TABLE "Invoice"', script.replace('"public".', ""))
+        self.assertNotIn("pyramid_positions", script)
+        (self.directory / "prisma/schema.prisma").write_text(PRISMA_SCHEMA)
+        self.assertRegex(self.shell(diff), "DROP TABLE .*pyramid_positions")
+
+    def test_flyway(self):
+        [commands] = lines_for("Flyway")
+        self.shell(f"mkdir sql\n{commands}")
+        (self.directory / "Migrate.java").write_text(FLYWAY_PROGRAM)
+        self.shell(f"java -XX:TieredStopAtLevel=1 -cp '{TOOLS}/flyway/*' Migrate.java jdbc:postgresql://{HOST}:{self.db.server.port}/shop")
+        self.assert_push_is_stored()
+
+    def test_goose(self):
+        [commands] = lines_for("goose")
+        self.shell(f'mkdir migrations\n{commands}\ngoose -dir migrations postgres "$DATABASE_URL" up')
+        self.assert_push_is_stored()
