@@ -493,6 +493,7 @@ pub enum Guarantee {
     validation = Rule::new("!has(self.path) || self.protocol == 'HTTP'")
         .message("target.path needs target.protocol HTTP")
 )]
+#[serde(rename_all = "camelCase")]
 pub struct Target {
     /// The port on which the application listens on the Pod's loopback address.
     #[serde(default = "default_port")]

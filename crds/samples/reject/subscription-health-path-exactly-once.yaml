@@ -1,4 +1,4 @@
-# rejected by a rule: target.healthPath needs delivery.guarantee AtLeastOnce
+# rejected by a rule: target.healthPath needs delivery.guarantee AtLeastOnce; other handlers are probed with a push
 apiVersion: pyramid.dev/v1
 kind: Subscription
 metadata:

@@ -474,7 +474,7 @@ spec:
                   protocol: GRPC
                 description: The application endpoint to which records are pushed.
                 properties:
-                  health_path:
+                  healthPath:
                     description: >-
                       With AtLeastOnce, the path on this port that is probed with GET. A status from
                       200 to 399 means that the endpoint works. Defaults to the httpGet probe of its

@@ -163,3 +163,16 @@ async fn missing_output_is_reported_and_retried() {
     writer.create("out");
     assert_eq!(wait_for_outputs(&writer, 1).await, ["1"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn relay_passes_its_first_probe_without_its_output() {
+    let writer = FakeWriter::with_streams(&["a"]).await;
+    writer.assign("s", &["a"]);
+    writer.change_assignment("s", |it| it.mode = pb::DeliveryMode::Exclusive.into());
+    let relay = Relay {
+        copies: 1,
+        padding_bytes: 0,
+    };
+    let (pusher, _server) = relay.start(&writer).await;
+    crate::ops::wait_for_response(&pusher, "/readyz", (200, "ok\n")).await;
+}

@@ -495,7 +495,8 @@ impl Probe {
             positions: [(push.cursor.clone(), base.unwrap_or(at))].into(),
             timeout_ms: 0,
         };
-        let (new, old) = (check(Some(at)), check(push.base));
+        let new = check(Some(at));
+        let old = check(push.base);
         let instances = [("first", &self.client), ("second", &self.second_client)];
         let count = if self.has_shared_database { 2 } else { 1 };
         for (name, client) in instances.into_iter().take(count) {

@@ -1,5 +1,6 @@
 //! Tests of `pyramid dev`: startup, shutdown, crashes, pushes and the object store.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
 use std::path::Path;
@@ -11,7 +12,7 @@ use nix::sys::signal::Signal;
 use pyramid_protocol::Batch;
 use pyramid_protocol::pb::v1::consumer_server::{Consumer, ConsumerServer};
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_protocol::pb::v1::{Accepted, PushRequest, PushResponse};
+use pyramid_protocol::pb::v1::{Accepted, Position, PushRequest, PushResponse, WrongOffset};
 use pyramid_runtime::net::{self, TcpAccept};
 use pyramid_runtime::{Entropy, SeededEntropy};
 use serde_json::Value;
@@ -305,13 +306,20 @@ fn invalid_flags_are_rejected() {
     }
 }
 
-/// An application that accepts every push and records the values.
-struct RecordingApplication(Arc<Mutex<Vec<String>>>);
+/// An application that records the values, and keeps its positions in memory.
+struct RecordingApplication(Arc<Mutex<Vec<String>>>, Mutex<BTreeMap<String, Position>>);
 
 #[tonic::async_trait]
 impl Consumer for RecordingApplication {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let push = request.into_inner();
+        let mut positions = self.1.lock().unwrap();
+        let stored = positions.get(&push.cursor).copied();
+        if stored != push.base {
+            let result = Some(PushResult::WrongOffset(WrongOffset { stored }));
+            return Ok(Response::new(PushResponse { result }));
+        }
+        positions.extend(push.positions);
         let mut values = self.0.lock().unwrap();
         for batch in push.batches {
             for record in Batch::decode(batch).unwrap().iter() {
@@ -329,7 +337,7 @@ async fn grpc_handler_without_a_position_fails_test_app() {
         .await
         .unwrap();
     let port = accept.local_address().unwrap().port().to_string();
-    let service = ConsumerServer::new(RecordingApplication(Arc::default()));
+    let service = ConsumerServer::new(RecordingApplication(Arc::default(), Mutex::default()));
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(
         net::server()
@@ -357,7 +365,8 @@ async fn subscribed_streams_are_created_and_pushed() {
             .unwrap();
         let port = accept.local_address().unwrap().port();
         let values = Arc::<Mutex<Vec<String>>>::default();
-        let service = ConsumerServer::new(RecordingApplication(Arc::clone(&values)));
+        let service =
+            ConsumerServer::new(RecordingApplication(Arc::clone(&values), Mutex::default()));
         let server = net::server().add_service(service);
         tasks.spawn(server.serve_with_incoming(net::incoming(accept)));
         applications.push((port, values));

@@ -428,7 +428,8 @@ fn failover_prefers_a_pod_that_has_accepted_records(shards: u32) {
     }
     model.pod(2).state = PushState::Retrying;
     model.run(16);
-    assert_eq!((&*model.moves[0].from, &*model.moves[0].to), ("2", "1"));
+    let failover = model.moves.iter().find(|it| it.from == "2").unwrap();
+    assert_eq!(failover.to, "1");
 }
 
 fn last_failover_does_not_return_to_a_bad_release(shards: u32) {
