@@ -46,7 +46,7 @@ pub struct Target {
     pub address: String,
     /// The path of its HTTP handler, or `None` for gRPC.
     pub http_path: Option<String>,
-    /// The request that probes an at-least-once endpoint. Without one, an open port must do.
+    /// The request that probes an at-least-once endpoint. Without one, only the port is checked.
     pub health_check: Option<HealthCheck>,
     /// The limits of one push.
     pub limits: PushLimits,

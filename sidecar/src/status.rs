@@ -17,7 +17,6 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::application::PushFailure;
-use crate::delivery::application_health::OUTAGE_MAX;
 use crate::status::append_health::AppendHealth;
 use crate::status::fault_log::FaultLog;
 use crate::subscribed_stream::SubscribedStream;
@@ -25,6 +24,10 @@ use crate::subscribed_stream::SubscribedStream;
 /// A stream that has work but makes no progress for this long is reported as `RETRYING`. This is
 /// the default push timeout, so a slow application that meets it is not reported.
 const STALL_TIME: Duration = Duration::from_secs(30);
+
+/// Work moves away from an application that has failed for this long, either in all requests or in
+/// the pushes of one stream.
+pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(15);
 
 /// The interval at which stalls are looked for, in order to log them.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,6 +49,9 @@ pub(crate) struct PushStatus {
     pub(crate) push_records: u64,
     /// The last push that failed, if the application has accepted no record since then.
     pub(crate) failed_push: Option<FailedPush>,
+    /// Whether the stream is retrying because of its application. Another Pod would not help with
+    /// any other cause.
+    pub(crate) is_failed_by_application: bool,
     pub(crate) stream_next: Offset,
     /// The append time of the record at `accepted`, or 0 if it has not been read.
     pub(crate) unaccepted_time_ms: u64,
@@ -63,16 +69,6 @@ pub(crate) struct PushStatus {
 pub(crate) struct ParkedTotal {
     pub(crate) records: u64,
     pub(crate) time_ms: u64,
-}
-
-impl PushStatus {
-    /// Returns whether the stream is retrying because of its application. Another Pod would not help
-    /// with any other cause.
-    fn is_failed_by_application(&self) -> bool {
-        let cause = self.failed_push.as_ref().map(|it| it.cause);
-        self.state == PushState::Retrying
-            && cause.is_some_and(|it| !matches!(it, RetryCause::Parking | RetryCause::Writer))
-    }
 }
 
 /// A status with the times from which stalls are detected.
@@ -167,6 +163,12 @@ pub(crate) enum RetryCause {
     Parking,
     /// The Writer has not read or stored the position of an at-least-once subscription.
     Writer,
+}
+
+impl RetryCause {
+    pub(crate) fn is_application(self) -> bool {
+        !matches!(self, Self::Parking | Self::Writer)
+    }
 }
 
 /// A push that failed, other than a position check.
@@ -286,7 +288,7 @@ impl StatusBoard {
         let state = entry.status.state;
         let is_retrying = state == PushState::Retrying;
         let is_busy = is_retrying || matches!(state, PushState::Asking | PushState::Pushing);
-        let is_failing = entry.status.is_failed_by_application();
+        let is_failing = entry.status.is_failed_by_application;
         entry.failing_since = is_failing.then(|| entry.failing_since.unwrap_or(now));
         entry.retrying_since = is_retrying.then(|| entry.retrying_since.unwrap_or(now));
         if entry.busy_since.is_none() {
@@ -783,12 +785,7 @@ mod tests {
         ] {
             board.update(&key, |status| {
                 status.state = PushState::Retrying;
-                status.failed_push = Some(FailedPush {
-                    first_offset: Offset::START,
-                    cause,
-                    error: String::new(),
-                    record_fails: false,
-                });
+                status.is_failed_by_application = cause.is_application();
             });
             let (_, version) = board.reports(&subscription, 0);
             tokio::time::advance(Duration::from_millis(duration_ms)).await;

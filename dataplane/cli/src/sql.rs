@@ -10,7 +10,7 @@ Examples:
   pyramid sql sqlite
 
 The SQL creates the table pyramid_positions, and its comments show how to handle a push.
-Applying it again keeps the positions. With PostgreSQL, a handler begins a transaction, calls
+With MySQL and SQLite, apply it only once. With PostgreSQL, a handler begins a transaction, calls
 pyramid_begin and pyramid_advance, applies the records if the position matched, calls
 pyramid_finish, and commits. See docs/reference/sql.md.")]
 pub(crate) struct Args {

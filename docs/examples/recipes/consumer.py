@@ -5,8 +5,10 @@ from flask import Flask, request
 
 app = Flask(__name__)
 db = sqlite3.connect("consumer.db", check_same_thread=False)
-db.execute("CREATE TABLE IF NOT EXISTS orders (body TEXT)")
-db.execute("CREATE TABLE IF NOT EXISTS pyramid_positions (name TEXT PRIMARY KEY, position TEXT NOT NULL)")
+if not db.execute("PRAGMA user_version").fetchone()[0]:  # Only once, because an empty table would repeat all records.
+    db.execute("CREATE TABLE IF NOT EXISTS orders (body TEXT)")
+    db.execute("CREATE TABLE IF NOT EXISTS pyramid_positions (name TEXT PRIMARY KEY, position TEXT NOT NULL)")
+    db.execute("PRAGMA user_version = 1")
 
 @app.post("/")
 def handle():

@@ -63,7 +63,9 @@ def lines_for(tool):
     return re.findall(r"(?s)```\w+\n(.*?)```", section)
 
 
-class MigrationTools(TestCase):
+class Project(TestCase):
+    """An application's directory, with an empty database."""
+
     def setUp(self):
         super().setUp()
         self.db = PostgreSQL(self).create_database()
@@ -80,6 +82,17 @@ class MigrationTools(TestCase):
         self.assertGreater(count, 0, f"{path} lacks {pattern}")
         path.write_text(text)
 
+    def set_up_alembic(self):
+        """Applies Pyramid's migration, but does not yet keep Alembic from dropping its table."""
+        commands, upgrade, _ = lines_for("Alembic")
+        self.shell(f"alembic init migrations\n{commands}")
+        self.edit("alembic.ini", "(?m)^sqlalchemy.url.*", "sqlalchemy.url = " + self.db.url.replace(":", "+psycopg:", 1))
+        self.edit("migrations/env.py", "target_metadata = None", "import sqlalchemy\ntarget_metadata = sqlalchemy.MetaData()")
+        self.edit("migrations/versions/*_pyramid.py", r"(?s)def upgrade.*?pass\n", upgrade)
+        self.shell("alembic upgrade head")
+
+
+class MigrationTools(Project):
     def assert_push_is_stored(self):
         with self.db.connect(autocommit=False) as connection:
             connection.execute("SELECT pyramid_begin(3600000)")
@@ -88,12 +101,8 @@ class MigrationTools(TestCase):
         self.assertEqual(positions_of(self.db), POSITIONS)
 
     def test_alembic(self):
-        commands, upgrade, argument = lines_for("Alembic")
-        self.shell(f"alembic init migrations\n{commands}")
-        self.edit("alembic.ini", "(?m)^sqlalchemy.url.*", "sqlalchemy.url = " + self.db.url.replace(":", "+psycopg:", 1))
-        self.edit("migrations/env.py", "target_metadata = None", "import sqlalchemy\ntarget_metadata = sqlalchemy.MetaData()")
-        self.edit("migrations/versions/*_pyramid.py", r"(?s)def upgrade.*?pass\n", upgrade)
-        self.shell("alembic upgrade head")
+        _, _, argument = lines_for("Alembic")
+        self.set_up_alembic()
         self.assert_push_is_stored()
 
         self.assertRaisesRegex(RuntimeError, "remove_table.*pyramid_positions", self.shell, "alembic check")

@@ -450,16 +450,10 @@ class MissingTable(PostgreSQLCase):
         self.db.query("ALTER TABLE other.pyramid_positions SET SCHEMA public")
         self.db.migrate()
 
-    def test_dropped_table_needs_a_restore_or_a_rebuild(self):
+    def test_dropped_table_can_be_rebuilt(self):
         self.handle(ADVANCE, RECORD, FINISH)
-        backup = self.db.dump()
         self.db.query("DROP TABLE pyramid_positions")
         self.assertRaisesRegex(RuntimeError, DROPPED, self.db.migrate)
-        self.db.run_script(backup)
-        self.db.migrate()
-        self.assertEqual(self.contents(), (SPLIT, 1))
-
-        self.db.query("DROP TABLE pyramid_positions")
         self.db.run_script(*code_blocks(CHANGE_GUIDE, "Recover from a dropped table"))
         self.db.migrate()
         self.assertEqual(self.contents(), ({}, 0))

@@ -40,7 +40,8 @@ class Application:
         return stored == base
 
     def apply(self, push):
-        if any(record["value"] == "bad" for record in push["records"]):
+        # pyramid_begin refuses a push without a timeout too.
+        if not push["timeout_ms"] or any(record["value"] == "bad" for record in push["records"]):
             return 500, None
         self.applied += len(push["records"])
         self.positions.update(push["positions"])

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use pyramid_protocol::limits::PROBE_OFFSET;
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::refusal::Detail;
+use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::shard::position_name;
-use pyramid_protocol::{Offset, Position, StreamId};
+use pyramid_protocol::{Offset, Position, PositionToken, StreamId};
 
 use crate::application::negotiation::{ProtocolViolation, PushAction, PushSummary, next_step};
 use crate::application::{self, ApplicationClient};
@@ -32,13 +33,6 @@ pub(crate) enum Error {
     NotReady,
     #[error(transparent)]
     Violation(#[from] ProtocolViolation),
-}
-
-/// The message for a status.
-impl From<Error> for String {
-    fn from(error: Error) -> Self {
-        error.to_string()
-    }
 }
 
 /// Returns a push without records that changes the cursor's position from `base` to `next`.
@@ -84,10 +78,20 @@ pub(crate) fn impossible_probe(key: &SubscribedStream, stream_id: StreamId) -> p
     }
 }
 
-/// Returns whether a cursor is that of an [`impossible_probe`].
-pub(crate) fn is_impossible(cursor: &str) -> bool {
-    let pb::Shard { index, count } = IMPOSSIBLE_SHARD;
-    cursor.ends_with(&format!("#{index}/{count}"))
+/// Refuses an append with which a relay passes on an [`impossible_probe`], as the Writer would. The
+/// relay can then become ready while the Writer is down.
+pub(crate) fn refuse_relayed_probe(append: &pb::AppendRequest) -> Result<(), Refusal> {
+    let is_probe = |cursor: &pb::CursorUpdate| {
+        let pb::Shard { index, count } = IMPOSSIBLE_SHARD;
+        let base = cursor.base.parse::<PositionToken>();
+        base.is_ok_and(|base| base.0.offset.get() == PROBE_OFFSET)
+            && cursor.name.ends_with(&format!("#{index}/{count}"))
+    };
+    if append.cursor.as_ref().is_some_and(is_probe) {
+        let refusal = Refusal::new(Reason::WrongCursor, "the cursor does not exist");
+        return Err(refusal.with_detail(Detail::CursorValue(String::new())));
+    }
+    Ok(())
 }
 
 /// Returns the position that the application has stored for a cursor, which may be a split marker. It

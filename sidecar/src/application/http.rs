@@ -171,7 +171,7 @@ impl HttpClient {
     }
 
     /// Checks that the endpoint accepts connections and passes its health check, if it has one. Its
-    /// own path gets no request, because it could take any for an event.
+    /// own path gets no request, because it could treat any as an event.
     pub(crate) async fn probe(&self, deadline: Duration) -> Result<(), Error> {
         let Connector { connect, address } = &self.connector;
         let result = timeout(deadline, connect.connect(address)).await;

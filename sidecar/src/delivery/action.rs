@@ -14,7 +14,7 @@ use super::archive::{ArchiveGoal, ArchiveOutcome};
 use super::halt::{Halt, HaltReason};
 use super::resolver::ShardFault;
 use super::settings::StreamSettings;
-use super::shard_group::Gate;
+use super::shard_group::{Gate, RequestError};
 use crate::application::negotiation::{ProtocolViolation, PushOutcome, PushSummary, StreamView};
 use crate::application::{self, Oversized, PushFailure};
 use crate::read::buffer::PushContent;
@@ -135,7 +135,7 @@ impl Action {
 #[derive(Debug)]
 pub(super) enum Event {
     /// A request other than a push has failed, and can be retried.
-    Failed(String),
+    Failed(RequestError),
     Reserved(Push),
     Acquired(Slot),
     Pushed(FinishedPush),
@@ -144,7 +144,7 @@ pub(super) enum Event {
     Fetched(Purpose, StreamView),
     Probed(Probe),
     Resolved(Result<Position, ShardFault>),
-    Verified(Result<Option<Position>, String>),
+    Verified(Result<Option<Position>, RequestError>),
     MarkerChecked {
         is_missing: bool,
     },

@@ -22,11 +22,9 @@ use crate::application::cursor_request::{self, send_probe};
 use crate::application::{self, ApplicationClient, SendResult};
 use crate::delivery::settings::{ReceivedAssignment, StreamSettings, unsupported_reason};
 use crate::metrics::Metrics;
+use crate::status::OUTAGE_MAX;
 use crate::subscribed_stream::SubscribedStream;
 
-/// Work moves away from an application that has failed for this long, either in all requests or in
-/// the pushes of one stream.
-pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(15);
 /// An application is healthy once it has responded for as long as its outage, within these bounds.
 const RECOVERY_MIN: Duration = Duration::from_secs(3);
 const RECOVERY_MAX: Duration = Duration::from_secs(10);
@@ -136,7 +134,7 @@ impl HealthMonitor {
         self.has_accepted_records.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn record_accepted_records(&self) {
+    pub(crate) fn set_has_accepted_records(&self) {
         self.has_accepted_records.store(true, Ordering::Relaxed);
     }
 

@@ -129,6 +129,7 @@ impl Executor {
             }
             Action::Fetch(purpose) => {
                 let stream = Box::pin(self.shared.stream_view(&self.stream)).await;
+                let stream = stream.map_err(Into::into);
                 stream.map_or_else(Event::Failed, |stream| Event::Fetched(purpose, stream))
             }
             Action::Probe(position) => {

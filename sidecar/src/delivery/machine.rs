@@ -44,6 +44,10 @@ const WAIT_WITH_BUFFER_MAX: Duration = Duration::from_secs(1);
 /// that alternates between failure and success would otherwise set the pace of the others.
 const RECOVERY_PUSHES: u32 = 4;
 
+/// The first position check after records comes this much earlier than the others, which is after 2 s.
+/// A handler that has not committed them looks caught up until then.
+const EARLY_CHECK_DIVISOR: u32 = 15;
+
 /// The delivery of one shard. A whole stream is shard 0 of 1.
 pub(super) struct Delivery {
     key: SubscribedStream,
@@ -109,6 +113,8 @@ struct Failures {
     delays: RetryDelays,
     /// The last failed push other than a position check.
     push: Option<FailedPush>,
+    /// Whether the application has failed the last request, which may have had no records.
+    has_failed_request: bool,
     /// The rest of the [`RECOVERY_PUSHES`].
     recovery_pushes: u32,
     /// Whether a push has timed out, so that the next one needs a retry slot.
@@ -122,6 +128,7 @@ impl Failures {
     const NONE: Self = Self {
         delays: RetryDelays::new(),
         push: None,
+        has_failed_request: false,
         recovery_pushes: 0,
         has_timed_out: false,
         disconnected_at: [None; 2],
@@ -186,7 +193,10 @@ impl Delivery {
             self.adopt_settings(inputs);
         }
         self.follow_up = match event {
-            Event::Failed(error) => Some(self.back_off(error, inputs)),
+            Event::Failed(error) => {
+                self.failures.has_failed_request = error.is_application;
+                Some(self.back_off(error.message, inputs))
+            }
             Event::Fetched(purpose, stream) => self.handle_stream(purpose, stream, inputs),
             Event::Resolved(found) => self.handle_resolved(found, inputs),
             Event::Verified(actual) => self.handle_verified(actual, inputs),
@@ -214,6 +224,7 @@ impl Delivery {
     pub(super) fn check_due_at(&self, timing: &Timing) -> Option<Instant> {
         let interval = match self.halt() {
             Some(_) => timing.halt_check,
+            None if self.claims.is_last_unchecked => timing.idle_check / EARLY_CHECK_DIVISOR,
             None => timing.idle_check,
         };
         let is_busy = self.needs_check.is_some() || self.follow_up.is_some();

@@ -81,13 +81,13 @@ impl Publisher {
                     tracing::error!(%stream, subscription, "stream halted: {message}");
                 }
             }
-            Effect::RecordsAccepted => self.shared.application_health.record_accepted_records(),
+            Effect::RecordsAccepted => self.shared.application_health.set_has_accepted_records(),
             Effect::WentBack { from, to } => {
                 if self.admit(&format!("{} went back", stream.stream)) {
                     tracing::warn!(
                         %stream, subscription,
-                        "the application has accepted {from}, but is at {to}; resuming there. \
-                         Unless its database was restored, it responds without a commit"
+                        "the application has accepted {from}, but is at {to}; resuming there. If \
+                         its database was not restored, check that it commits before it responds"
                     );
                 }
             }

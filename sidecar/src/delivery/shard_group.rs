@@ -146,8 +146,39 @@ pub(crate) enum Gate {
     Fault(ShardFault),
 }
 
-/// Sends the requests of a [`ShardGroup`] for one worker. Its methods may be cancelled, and fail
-/// with a message for the status if they can be retried.
+/// The reason why a request of a [`GroupClient`] has failed. It can be retried.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RequestError {
+    /// The message for the status.
+    pub(crate) message: String,
+    /// Whether the application is the cause, and not the Writer.
+    pub(crate) is_application: bool,
+}
+
+impl From<String> for RequestError {
+    fn from(message: String) -> Self {
+        Self {
+            message,
+            is_application: false,
+        }
+    }
+}
+
+impl From<cursor_request::Error> for RequestError {
+    fn from(error: cursor_request::Error) -> Self {
+        use application::Error::{PositionsLost, Writer};
+        let is_writer = matches!(
+            error,
+            cursor_request::Error::Application(Writer(_) | PositionsLost)
+        );
+        Self {
+            message: error.to_string(),
+            is_application: !is_writer,
+        }
+    }
+}
+
+/// Sends the requests of a [`ShardGroup`] for one worker. Its methods may be cancelled.
 pub(crate) struct GroupClient {
     pub(crate) shared: Arc<WorkerContext>,
     /// The client that answers for positions under the worker's guarantee.
@@ -161,7 +192,7 @@ pub(crate) struct GroupClient {
 
 impl GroupClient {
     /// Finds the position of the worker's own shard.
-    pub(crate) async fn resolve(&self) -> Result<Result<Position, ShardFault>, String> {
+    pub(crate) async fn resolve(&self) -> Result<Result<Position, ShardFault>, RequestError> {
         let open = self.group.cache.lock().open;
         let found = self.search(self.key.cursor.shard, None).await?;
         if let (Ok(found), Some((stream_id, epoch))) = (found, open)
@@ -175,15 +206,17 @@ impl GroupClient {
     }
 
     /// Returns the position of the worker's own cursor, without following split markers.
-    pub(crate) async fn query_own(&self) -> Result<Option<Position>, String> {
+    pub(crate) async fn query_own(&self) -> Result<Option<Position>, RequestError> {
         match self.query(self.key.cursor.shard, self.stream_id()?).await? {
             Reply::Stored(stored) => Ok(stored),
-            Reply::Accepted => Err(ProtocolViolation::ProbeAccepted.to_string()),
+            Reply::Accepted => {
+                Err(cursor_request::Error::from(ProtocolViolation::ProbeAccepted).into())
+            }
         }
     }
 
     /// Returns whether the position of the whole stream is still a split marker.
-    pub(crate) async fn finds_marker(&self) -> Result<bool, String> {
+    pub(crate) async fn finds_marker(&self) -> Result<bool, RequestError> {
         let reply = self.query(Shard::WHOLE, self.stream_id()?).await?;
         Ok(
             matches!(reply, Reply::Stored(Some(root)) if ShardCount::of_split_marker(root).is_some()),
@@ -198,13 +231,13 @@ impl GroupClient {
     }
 
     /// Returns the positions of all shards, which may be a few seconds old.
-    pub(crate) async fn survey(&self, stream: StreamView) -> Result<Survey, String> {
+    pub(crate) async fn survey(&self, stream: StreamView) -> Result<Survey, RequestError> {
         let _turn = self.group.turn.lock().await;
         self.search_all(stream).await
     }
 
     /// Takes all positions into the stream's current epoch, unless one is past its safe offset.
-    pub(crate) async fn pass_gate(&self, stream: StreamView) -> Result<Gate, String> {
+    pub(crate) async fn pass_gate(&self, stream: StreamView) -> Result<Gate, RequestError> {
         let _turn = self.group.turn.lock().await;
         let generation = self.group.generation();
         let current = (stream.stream_id, stream.epoch);
@@ -235,7 +268,7 @@ impl GroupClient {
         Ok(Gate::Open)
     }
 
-    async fn search_all(&self, stream: StreamView) -> Result<Survey, String> {
+    async fn search_all(&self, stream: StreamView) -> Result<Survey, RequestError> {
         let generation = self.group.generation();
         let last = self.group.cache.lock().survey.clone();
         if let Some((_, survey)) = last.filter(|it| it.0.elapsed() < self.shared.timing.halt_check)
@@ -259,7 +292,7 @@ impl GroupClient {
         &self,
         leaf: Shard,
         surveyed: Option<StreamView>,
-    ) -> Result<Result<Position, ShardFault>, String> {
+    ) -> Result<Result<Position, ShardFault>, RequestError> {
         let found = self.walk(leaf, surveyed).await;
         if !matches!(found, Ok(Ok(_))) {
             // A faulty handler may return a split marker for any cursor.
@@ -272,7 +305,7 @@ impl GroupClient {
         &self,
         leaf: Shard,
         surveyed: Option<StreamView>,
-    ) -> Result<Result<Position, ShardFault>, String> {
+    ) -> Result<Result<Position, ShardFault>, RequestError> {
         let stream_id = self.stream_id()?;
         let generation = self.group.generation();
         let mut resolver = Resolver::new(leaf, &self.group.cache.lock().markers);
@@ -329,7 +362,10 @@ impl GroupClient {
         }
         let error = "the application's position keeps changing or is not stored, so it cannot be \
                      split yet; check that the handler commits";
-        Err(error.to_owned())
+        Err(RequestError {
+            message: error.to_owned(),
+            is_application: true,
+        })
     }
 
     /// Waits until no other worker queries or splits `parent`, and reports what that one finds.
@@ -363,16 +399,16 @@ impl GroupClient {
         }
     }
 
-    fn stream_id(&self) -> Result<StreamId, &'static str> {
+    fn stream_id(&self) -> Result<StreamId, String> {
         StreamId::new(self.settings.borrow().stream_id)
-            .ok_or("the Writer assigned a stream with an invalid id")
+            .ok_or_else(|| "the Writer assigned a stream with an invalid id".to_owned())
     }
 
-    async fn start(&self) -> Result<Reply, String> {
+    async fn start(&self) -> Result<Reply, RequestError> {
         let stream = self.shared.stream_view(&self.key.cursor.stream).await?;
         let next = self.settings.borrow().start_in(stream);
         if self.settings.borrow().awaits_archive(stream, next.offset) {
-            return Err(ARCHIVE_IS_LATE.to_owned());
+            return Err(ARCHIVE_IS_LATE.to_owned().into());
         }
         let request = cursor_request::empty(&self.key.with_shard(Shard::WHOLE), None, next);
         self.send(pb::PushRequest {
@@ -382,7 +418,7 @@ impl GroupClient {
         .await
     }
 
-    async fn split(&self, parent: Shard, at: Position) -> Result<Reply, String> {
+    async fn split(&self, parent: Shard, at: Position) -> Result<Reply, RequestError> {
         let key = self.key.with_shard(parent);
         let count = self.key.cursor.shard.count();
         let mut request = cursor_request::empty(&key, Some(at), at);
@@ -408,7 +444,7 @@ impl GroupClient {
         shard: Shard,
         stored: Position,
         epoch: u64,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, RequestError> {
         let next = Position { epoch, ..stored };
         let request = cursor_request::empty(&self.key.with_shard(shard), Some(stored), next);
         let reply = self.send(request).await?;
@@ -420,7 +456,7 @@ impl GroupClient {
         &self,
         position: Position,
         stream: StreamView,
-    ) -> Result<Option<Gate>, String> {
+    ) -> Result<Option<Gate>, RequestError> {
         let reads = self.shared.reads.context();
         let mut reader = reads.read_one(&self.key.cursor.stream, position);
         let refusal = match timeout(self.shared.timing.call_timeout, reader.next()).await {
@@ -429,9 +465,7 @@ impl GroupClient {
             }
             Ok(Some(Err(read::Error::Refused(refusal)))) => refusal,
             _ => {
-                return Err(format!(
-                    "the Writer has not confirmed the position {position}"
-                ));
+                return Err(format!("the Writer has not confirmed the position {position}").into());
             }
         };
         match classify_refused_read(position, &refusal) {
@@ -447,7 +481,7 @@ impl GroupClient {
                 Ok(None)
             }
             RefusalAction::Halt(_) | RefusalAction::QueryLeader | RefusalAction::Retry => {
-                Err(format!("read from the Writer: {}", refusal.message))
+                Err(format!("read from the Writer: {}", refusal.message).into())
             }
         }
     }
@@ -466,12 +500,12 @@ impl GroupClient {
         result
     }
 
-    async fn send(&self, request: pb::PushRequest) -> Result<Reply, String> {
+    async fn send(&self, request: pb::PushRequest) -> Result<Reply, RequestError> {
         let _slot = self.shared.push_slots.acquire().await;
         let push_timeout = self.settings.borrow().push_timeout;
         let result = cursor_request::send(&self.application, request, push_timeout).await;
         self.shared.metrics.record_reply(&result);
-        result.map_err(String::from)
+        Ok(result?)
     }
 }
 

@@ -25,6 +25,7 @@ use super::connection::BusyGuard;
 use super::limits::{APPEND_COPIES, STALL_TIMEOUT, too_many_calls};
 use super::upload::{self, Upload};
 use super::{AppendSessions, ResponseStream, invalid_argument};
+use crate::application::cursor_request::refuse_relayed_probe;
 
 /// The reservation up to which the memory of the call covers what an append leaves in its session.
 const COVERED_BYTES_MAX: usize = APPEND_COPIES * (16 << 10);
@@ -214,8 +215,8 @@ struct RequestStream {
     stream: String,
 }
 
-/// Returns the stream of a request, and the request unless it exceeds its bounds or has an invalid
-/// cursor.
+/// Returns the stream of a request, and the request unless it exceeds its bounds, or has a cursor that
+/// is invalid or cannot match.
 fn decode(
     message: Bytes,
 ) -> Result<(String, Result<pb::AppendRequest, Refusal>), prost::DecodeError> {
@@ -229,6 +230,7 @@ fn decode(
         .cursor
         .as_ref()
         .map_or(Ok(()), |cursor| cursor.validate(has_records));
+    let checked = checked.and_then(|()| refuse_relayed_probe(&request));
     Ok((stream, checked.map(|()| request)))
 }
 
@@ -237,6 +239,25 @@ mod tests {
     use pyramid_client::fake_writer::request;
 
     use super::*;
+
+    #[test]
+    fn first_probe_of_a_relay_needs_no_writer() {
+        for (name, is_refused) in [("s:a#0/0", true), ("s:a#0/2", false)] {
+            let position = "1:0:9007199254740991".to_owned();
+            let request = pb::AppendRequest {
+                cursor: Some(pb::CursorUpdate {
+                    name: name.to_owned(),
+                    base: position.clone(),
+                    next: position,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let (_, request) = decode(request.encode_to_vec().into()).unwrap();
+            let reason = request.err().map(|it| it.reason());
+            assert_eq!(reason, is_refused.then_some(pb::Reason::WrongCursor));
+        }
+    }
 
     #[test]
     fn request_with_an_unknown_field_is_refused() {

@@ -217,7 +217,7 @@ BEGIN
     IF current_setting('pyramid.has_compared', true) IS DISTINCT FROM 'on' THEN
         RAISE invalid_transaction_state USING MESSAGE =
             'pyramid_finish needs an earlier pyramid_advance in the same transaction. '
-            || 'After a rollback or a commit, fail the push instead of continuing';
+            || 'After a rollback or a commit, fail the push instead of continuing. To ignore an error, use a savepoint';
     END IF;
     PERFORM set_config('pyramid.is_unfinished', 'off', true);
 END $$;

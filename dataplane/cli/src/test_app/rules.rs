@@ -33,7 +33,8 @@ pub(super) const RULES: &[Rule] = &[
     Rule {
         name: "The first push stores a position, once",
         fix: "Without `base`, store `next` only if the cursor has no position yet. With `base` and \
-              no stored position, return that there is none.",
+              no stored position, return that there is none. After an error, read the first one in \
+              the application's log: the migration or `pyramid_finish` may be missing.",
         needs: &[],
         check: |probe, _| Box::pin(sequences::first_push(probe)),
     },

@@ -374,7 +374,11 @@ pub(super) async fn web_page(probe: &mut Probe, target: &Target) -> CheckResult 
         ("as JSON", address, any_headers.as_str()),
     ] {
         let stream = probe.started_stream(0).await?;
-        let push = probe.records(&stream, stream.at, 1)?;
+        let mut push = probe.records(&stream, stream.at, 1)?;
+        // Without a timeout, a handler on PostgreSQL would fail for the wrong reason.
+        push.timeout_ms = i32::try_from(probe.timeout.as_millis())
+            .unwrap_or(i32::MAX)
+            .unsigned_abs();
         let push = JsonPush::try_from(&push).context("encode a push")?;
         let body = serde_json::to_string(&push).context("encode a push")?;
         let request = format!(

@@ -110,17 +110,20 @@ pub(super) struct HandlerBug {
 pub(super) enum BugScope {
     /// All, including probes.
     Everything,
+    /// Those whose position matches, even without records.
+    Matches,
     Records,
     /// Those with the record of this number.
     Record(u64),
 }
 
 impl BugScope {
-    pub(super) fn covers(self, numbers: &[u64]) -> bool {
+    fn covers(self, numbers: Option<&[u64]>) -> bool {
         match self {
             Self::Everything => true,
-            Self::Records => !numbers.is_empty(),
-            Self::Record(number) => numbers.contains(&number),
+            Self::Matches => numbers.is_some(),
+            Self::Records => numbers.is_some_and(|it| !it.is_empty()),
+            Self::Record(number) => numbers.is_some_and(|it| it.contains(&number)),
         }
     }
 }
@@ -146,8 +149,9 @@ impl HandlerBugs {
         std::mem::take(&mut *self.0.lock()).hits
     }
 
-    /// Returns the bug that affects a push of these records, if any.
-    pub(super) fn hit(&self, pod: usize, numbers: &[u64]) -> Option<HandlerBug> {
+    /// Returns the bug that affects a push of these records, if any. A handler gets to the records
+    /// only if the position matches.
+    pub(super) fn hit(&self, pod: usize, numbers: Option<&[u64]>) -> Option<HandlerBug> {
         let mut state = self.0.lock();
         let bug = *state
             .by_pod
@@ -410,12 +414,10 @@ impl SimConsumerService {
             return None;
         }
         let parsed = Transaction::parse(push.clone()).ok()?;
-        // A handler gets to the records only if the position matches.
         let is_match = self.database.stored(&push.cursor) == push.base;
-        let records = parsed.records.iter().filter(|_| is_match);
-        let numbers: Vec<_> = records.map(|(_, number)| *number).collect();
+        let numbers: Vec<_> = parsed.records.iter().map(|(_, number)| *number).collect();
         let accepted = PushResult::Accepted(Accepted { next: push.next });
-        let lies = self.bugs.hit(self.pod, &numbers)?.lies;
+        let lies = self.bugs.hit(self.pod, is_match.then_some(&numbers))?.lies;
         Some(lies.then_some(accepted).ok_or(Status::unknown("a bug")))
     }
 

@@ -40,7 +40,7 @@ const TICK: Duration = Duration::from_millis(500);
 /// The longest time that a record waits while some pod can apply it.
 const DELAY_MAX: Duration = Duration::from_secs(20);
 /// The time in which a pusher finds out that a handler which has worked does not commit.
-const DISCOVERY_MAX: Duration = Duration::from_secs(40);
+const DISCOVERY_MAX: Duration = Duration::from_secs(10);
 /// The time in which a new pod gets its share.
 const SPREAD_TIME: Duration = Duration::from_secs(10);
 
@@ -63,7 +63,7 @@ impl WebhookHandler for Endpoint {
     }
 
     fn reply(&mut self, pod: usize, number: usize) -> Reply {
-        if self.bugs.hit(pod, &[number as u64]).is_some() {
+        if self.bugs.hit(pod, Some(&[number as u64])).is_some() {
             return Reply::Status(503);
         }
         self.acknowledged.push(number as u64);
@@ -153,6 +153,10 @@ impl ReleaseSimulation {
                 self.add_pod(Some(HandlerBug { scope, lies }))?;
             }
         }
+        self.add_pod(Some(HandlerBug {
+            scope: BugScope::Matches,
+            lies: false,
+        }))?;
         let delay = self.load(Duration::from_secs(90), DELAY_MAX).await?;
         self.pushers[1..].iter().for_each(SimPusher::stop);
         self.load(SPREAD_TIME, DELAY_MAX).await?;
@@ -166,8 +170,8 @@ impl ReleaseSimulation {
         self.add_pod(None)?;
         self.add_pod(None)?;
         self.load(2 * SPREAD_TIME, DELAY_MAX).await?;
-        let scope = BugScope::Records;
         let lies = self.endpoint.is_none() && self.rng.random();
+        let scope = BugScope::Matches;
         self.bugs.set(0, HandlerBug { scope, lies });
         let delay_max = DELAY_MAX + DISCOVERY_MAX * u32::from(lies);
         let delay = self.load(delay_max + SPREAD_TIME, delay_max).await?;
@@ -187,7 +191,7 @@ impl ReleaseSimulation {
         for _ in 0..120 {
             self.load(Duration::from_secs(1), Duration::MAX).await?;
             let stats = self.stats().await?;
-            ensure!(stats.lag_ms.is_none_or(|ms| ms >= 30_000), "{stats:?}");
+            ensure!(stats.lag_ms.is_none_or(|ms| ms >= 5_000), "{stats:?}");
         }
         let stats = self.stats().await?;
         let named = format!("record at offset {}:", number / STREAMS.len() as u64);

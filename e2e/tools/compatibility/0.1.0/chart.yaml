@@ -4,6 +4,7 @@ type: object
 additionalProperties: false
 properties:
   global: {type: object}
+  enabled: {type: boolean}
   commonLabels:
     type: object
     additionalProperties: {type: string}
@@ -14,6 +15,7 @@ properties:
       pullPolicy:
         enum: [Always, IfNotPresent, Never]
       registry: {type: string, pattern: '^[A-Za-z0-9.-]+(:[0-9]+)?(/[a-z0-9._-]+)*$'}
+      tag: {type: string}
   imagePullSecrets:
     type: array
     items:

@@ -926,6 +926,7 @@ pyramid.dev/v1 Subscription:
           target:
             default: {port: 50051, protocol: GRPC}
             properties:
+              healthPath: {maxLength: 128, minLength: 1, pattern: '^/[A-Za-z0-9/._~-]*$', type: string}
               path: {maxLength: 128, minLength: 1, pattern: '^/[A-Za-z0-9/._~-]*$', type: string}
               port:
                 default: 50051
@@ -947,6 +948,7 @@ pyramid.dev/v1 Subscription:
         - {rule: has(self.streams) || has(self.streamSelector)}
         - {rule: '!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, s.name == self.onReject.parkTo.name && s.__namespace__ == self.onReject.parkTo.__namespace__)'}
         - {rule: '!has(self.streams) || self.streams.size() * self.delivery.shards <= 1024'}
+        - {rule: '!has(self.target.healthPath) || self.delivery.guarantee == ''AtLeastOnce'''}
         - {rule: self.delivery.guarantee != 'AtLeastOnce' || (self.delivery.mode == 'Exclusive' && self.target.protocol == 'HTTP')}
     required: [spec]
     type: object

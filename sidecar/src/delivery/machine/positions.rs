@@ -68,6 +68,7 @@ impl Delivery {
         inputs: &Inputs<'_>,
     ) -> Option<Action> {
         self.needs_check = None;
+        self.failures.has_failed_request = false;
         self.pushed_at = inputs.now;
         match found {
             Ok(position) => {
@@ -226,6 +227,7 @@ impl Delivery {
         gate: Gate,
         inputs: &Inputs<'_>,
     ) -> Option<Action> {
+        self.failures.has_failed_request = false;
         let stored = self.stored()?;
         match gate {
             // The gate has changed the position.

@@ -14,6 +14,7 @@ use crate::delivery::claims::Claim;
 use crate::delivery::halt::{Halt, HaltReason};
 use crate::delivery::position_checks::{CheckCause, must_check_all};
 use crate::delivery::resolver::ShardFault;
+use crate::delivery::shard_group::RequestError;
 use crate::status::{FailedPush, RetryCause};
 
 const ACCEPTED_NOTHING: &str = "the application accepted none of the records; it should return \
@@ -75,9 +76,11 @@ impl Delivery {
         inputs: &Inputs<'_>,
     ) -> Option<Action> {
         let check = self.needs_check.take();
+        self.claims.is_last_unchecked = false;
+        self.failures.has_failed_request = false;
         match step {
             PushAction::Accepted(position)
-                if !self.is_at_least_once() && self.claims.doubts(pushed, position) =>
+                if !self.is_at_least_once() && self.claims.needs_verification(pushed, position) =>
             {
                 let pushed = pushed.clone();
                 self.claims.pending = Some(Claim {
@@ -88,6 +91,7 @@ impl Delivery {
                 None
             }
             PushAction::Accepted(position) => {
+                self.claims.is_last_unchecked = pushed.records() > 0 && !self.is_at_least_once();
                 self.handle_accepted(pushed, position, took, inputs);
                 None
             }
@@ -123,7 +127,7 @@ impl Delivery {
     /// Settles the pending claim with the position that the application really has.
     pub(super) fn handle_verified(
         &mut self,
-        actual: Result<Option<Position>, String>,
+        actual: Result<Option<Position>, RequestError>,
         inputs: &Inputs<'_>,
     ) -> Option<Action> {
         let claim = self.claims.pending.take()?;
@@ -131,13 +135,14 @@ impl Delivery {
         let actual = match actual {
             Ok(actual) => actual,
             Err(error) => {
-                self.record_failure(pushed, RetryCause::Invalid, &error);
+                self.record_failure(pushed, RetryCause::Invalid, &error.message);
                 // Another push could apply the records twice, if the handler has no position at all.
                 self.claims.pending = Some(claim);
                 let wait = self.failures.delays.after_failure(inputs.entropy);
                 return Some(self.retry_after(wait, inputs));
             }
         };
+        self.failures.has_failed_request = false;
         if actual == Some(claim.position) {
             self.claims
                 .record_proof(claim.position, pushed.records() > 0);
@@ -148,7 +153,7 @@ impl Delivery {
             return self.handle_mismatch(pushed, None, actual, inputs);
         }
         // The first time, the commit may only be late. The next push waits for it.
-        let is_repeated = self.claims.record_setback(claim.position, actual);
+        let is_repeated = self.claims.record_regression(claim.position, actual);
         is_repeated.then(|| self.retry_smaller(pushed, RetryCause::NotStored, NOT_STORED, inputs))
     }
 
@@ -210,7 +215,7 @@ impl Delivery {
                 .flatten()
                 .or_else(|| self.wait_after_correction(inputs));
         }
-        self.judge_mismatch(pushed, actual);
+        self.record_mismatch(pushed, actual);
         // After a restore, the split markers may no longer lead to a shard's position.
         let is_usable = |actual: &Position| {
             !self.has_siblings() || base.is_some_and(|base| has_advanced(base, *actual))
@@ -226,12 +231,12 @@ impl Delivery {
     }
 
     /// Reports an unexpected position, and what it says about the application's claims.
-    fn judge_mismatch(&mut self, pushed: &PushSummary, actual: Option<Position>) {
+    fn record_mismatch(&mut self, pushed: &PushSummary, actual: Option<Position>) {
         let mut effect = Effect::Mismatch(actual);
         match (pushed.base.filter(|_| !self.is_at_least_once()), actual) {
             (None, _) => {}
             (Some(base), Some(actual)) if has_advanced(base, actual) => {
-                if self.claims.has_setback() {
+                if self.claims.has_regression() {
                     // The commit was only late, so the next push needs no backoff.
                     self.failures.delays.reset();
                 }
@@ -239,7 +244,7 @@ impl Delivery {
                 self.claims.record_proof(actual, has_records);
             }
             (Some(from), actual) => {
-                self.claims.record_setback(from, actual);
+                self.claims.record_regression(from, actual);
                 effect = actual.map_or(effect, |to| Effect::WentBack { from, to });
             }
         }
@@ -329,6 +334,7 @@ impl Delivery {
     /// Reports a failed push, and remembers it unless it was a position check.
     fn record_failure(&mut self, pushed: &PushSummary, cause: RetryCause, error: &str) {
         let described = pushed.describe(error);
+        self.failures.has_failed_request = cause.is_application();
         if pushed.records() > 0 || pushed.is_move || cause == RetryCause::NotStored {
             let has_seen_records = match cause {
                 RetryCause::Push(PushFailure::Failed | PushFailure::Timeout)

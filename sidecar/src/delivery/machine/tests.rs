@@ -286,6 +286,34 @@ fn record_that_is_accepted_but_not_stored_is_failing() {
 }
 
 #[test]
+fn failed_position_check_counts_against_the_application() {
+    for (fault, is_application) in [(Fault::EmptyResponse, true), (Fault::WriterDown, false)] {
+        let mut model = model_with(Shard::WHOLE, &[]);
+        model.inject(Fail(fault));
+        model.run_until(is_in(PushState::Retrying));
+        let status = model.delivery.status();
+        assert_eq!(status.is_failed_by_application, is_application, "{fault:?}");
+        model.run_until(is_idle);
+        assert!(!model.delivery.status().is_failed_by_application);
+    }
+}
+
+#[test]
+fn last_claim_is_checked_after_two_seconds() {
+    let mut model = model_with(Shard::WHOLE, &[Good]);
+    model.run_until(is_idle);
+    model.inject(Append(Swallowed));
+    model.run_until(sends_records);
+    model.run_until(is_idle);
+    // Each wait of the model takes 2 s.
+    model.step();
+    model.run_until(|model| {
+        assert!(!is_idle(model));
+        model.delivery.status().state == PushState::Retrying
+    });
+}
+
+#[test]
 fn new_holder_does_not_believe_the_first_claim() {
     let mut model = model_with(Shard::WHOLE, &[Swallowed]);
     for incident in [RestartPusher, ToggleLease, TogglePause] {
@@ -310,10 +338,10 @@ fn restores_and_late_commits_are_no_failures() {
             model.inject(Append(Good));
             model.inject(Restore);
             model.run_until(|model| {
-                let is_doubted = sends_records(model) && model.delivery.claims.has_setback();
+                let is_verified = sends_records(model) && model.delivery.claims.has_regression();
                 // After a restore, the first claim is the second one from the same position.
                 let is_past_backup = model.database.records.len() > 1;
-                if is_doubted && is_past_backup && model.late_commit.is_none() {
+                if is_verified && is_past_backup && model.late_commit.is_none() {
                     model.inject(Fail(Fault::LateCommit));
                 }
                 assert_ne!(model.delivery.status().state, PushState::Retrying);

@@ -29,7 +29,7 @@ use super::problem::Problem;
 use super::{
     HttpApi, PathResult, append_options, apply_encoding, cursor_json, receive_body, with_records,
 };
-use crate::application::cursor_request;
+use crate::application::cursor_request::refuse_relayed_probe;
 use crate::local::strip_redirect;
 use crate::local::upload::Upload;
 
@@ -67,10 +67,8 @@ pub(super) async fn append(
     )
     .await
     .inspect_err(|problem| api.service.record_refusal(&stream, &problem.refusal))?;
-    let is_impossible = |it: &pb::CursorUpdate| cursor_request::is_impossible(&it.name);
-    if request.cursor.as_ref().is_some_and(is_impossible) {
-        // A relay must pass its first probe even while the Writer is down.
-        return Ok((StatusCode::CONFLICT, Json(json!({ "position": null }))).into_response());
+    if let Err(refusal) = refuse_relayed_probe(&request) {
+        return respond_to_refusal(refusal);
     }
     let (stream, upstream) = api.route(&stream).map_err(output_problem)?;
     match api

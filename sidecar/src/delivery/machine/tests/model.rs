@@ -504,7 +504,7 @@ impl Model {
             Action::Park(rejection, _) if fails => {
                 Event::Parked(rejection, Err(Refusal::new(Reason::Unavailable, "down")))
             }
-            _ if fails => Event::Failed("the Writer is down".to_owned()),
+            _ if fails => Event::Failed("the Writer is down".to_owned().into()),
             Action::Suspend | Action::Read(_) => return None,
             Action::BackOff(_) | Action::Wait { .. } => {
                 self.environment.now += Duration::from_secs(2);
@@ -641,7 +641,7 @@ impl Model {
         match request.omitted.as_ref().map(pb::Omitted::cause) {
             None if records.iter().any(is_swallowed) => {
                 // The pusher may believe an application that has worked, until it is disproved.
-                if !self.delivery.claims.has_setback() {
+                if !self.delivery.claims.has_regression() {
                     self.committed.extend(records.iter().map(|it| it.1));
                 }
             }

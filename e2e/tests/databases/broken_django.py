@@ -1,0 +1,125 @@
+"""Django views with one mistake each, which the path selects. Do not copy them.
+
+The arguments are the port and the version. The version `correct` serves every path without a mistake.
+"""
+
+import json
+import os
+import sys
+from contextlib import suppress
+from urllib.parse import urlsplit
+
+import django
+from django.conf import settings
+from django.core.servers import basehttp
+from django.core.wsgi import get_wsgi_application
+from django.db import IntegrityError, connection, models, transaction
+from django.http import HttpResponse, JsonResponse
+from django.urls import path
+
+PORT, VERSION = sys.argv[1:]
+URL = urlsplit(os.environ["DATABASE_URL"])
+DATABASE = {"ENGINE": "django.db.backends.postgresql", "HOST": URL.hostname, "PORT": URL.port, "USER": URL.username, "NAME": URL.path[1:]}
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], LOGGING_CONFIG=None, DATABASES={"default": DATABASE | {"ATOMIC_REQUESTS": True}})
+django.setup()
+
+
+class Order(models.Model):
+    subscription = models.TextField()
+    number = models.IntegerField()
+    coupon = models.TextField(null=True)
+
+    class Meta:
+        app_label = "shop"
+        db_table = "orders"
+
+
+def save(order):
+    try:
+        with transaction.atomic():
+            order.save()
+    except IntegrityError:
+        order.coupon = None
+        order.save()
+
+
+def finish():
+    connection.cursor().execute("SELECT pyramid_finish()")
+
+
+def correct(orders):
+    for order in orders:
+        save(order)
+    finish()
+
+
+def returns_503(orders):
+    for order in orders:
+        if order.coupon:  # The service that checks coupons is down.
+            return JsonResponse({}, status=503)
+        save(order)
+    finish()
+
+
+def returns_422(orders):
+    for order in orders:
+        if order.coupon:
+            return JsonResponse({"offset": order.number, "reason": "unknown coupon"}, status=422)
+        save(order)
+    finish()
+
+
+def catches_duplicate(orders):
+    for order in orders:
+        with suppress(IntegrityError):
+            order.save()
+    finish()
+
+
+def returns_500(orders):
+    try:
+        with transaction.atomic():
+            Order.objects.bulk_create(orders)
+    except IntegrityError:
+        return JsonResponse({}, status=500)
+    finish()
+
+
+def forgets_finish(orders):
+    for order in orders:
+        save(order)
+
+
+def view(request, apply):
+    push = json.loads(request.body)
+    with connection.cursor() as db:
+        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
+        db.execute("SELECT matched, stored FROM pyramid_advance(%s, %s, %s)", [push["cursor"], push["base"], json.dumps(push["positions"])])
+        matched, stored = db.fetchone()
+    if not matched:
+        return JsonResponse({"position": stored}, status=409)
+    orders = [Order(subscription=push["subscription"], **json.loads(record["value"])) for record in push["records"]]
+    return (correct if VERSION == "correct" else apply)(orders) or JsonResponse({"position": push["next"]})
+
+
+@transaction.non_atomic_requests
+def view_with_atomic_block(request, apply):
+    with transaction.atomic():
+        return view(request, apply)
+
+
+def handler500(request):
+    return HttpResponse(str(sys.exc_info()[1]), status=500)
+
+
+urlpatterns = [
+    path("returns-503", view_with_atomic_block, {"apply": returns_503}),
+    path("returns-422", view_with_atomic_block, {"apply": returns_422}),
+    path("catches-duplicate", view_with_atomic_block, {"apply": catches_duplicate}),
+    path("forgets-finish", view_with_atomic_block, {"apply": forgets_finish}),
+    path("atomic-request-returns-500", view, {"apply": returns_500}),
+]
+
+basehttp.WSGIRequestHandler.log_message = lambda *_: None
+basehttp.WSGIServer.request_queue_size = 128
+basehttp.run("127.0.0.1", int(PORT), get_wsgi_application(), threading=True)
