@@ -25,10 +25,6 @@ use crate::subscribed_stream::SubscribedStream;
 /// the default push timeout, so a slow application that meets it is not reported.
 const STALL_TIME: Duration = Duration::from_secs(30);
 
-/// Work moves away from an application that has failed for this long, either in all requests or in
-/// the pushes of one stream.
-pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(15);
-
 /// The interval at which stalls are looked for, in order to log them.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -49,9 +45,8 @@ pub(crate) struct PushStatus {
     pub(crate) push_records: u64,
     /// The last push that failed, if the application has accepted no record since then.
     pub(crate) failed_push: Option<FailedPush>,
-    /// Whether the stream is retrying because of its application. Another Pod would not help with
-    /// any other cause.
-    pub(crate) is_failed_by_application: bool,
+    /// Whether the application has failed for so long that another Pod should be tried.
+    pub(crate) keeps_failing: bool,
     pub(crate) stream_next: Offset,
     /// The append time of the record at `accepted`, or 0 if it has not been read.
     pub(crate) unaccepted_time_ms: u64,
@@ -77,10 +72,6 @@ struct Entry {
     status: PushStatus,
     /// The time at which the stream entered `RETRYING`, while it is in that state.
     retrying_since: Option<Instant>,
-    /// The start of the time in which the application has failed the stream's pushes.
-    failing_since: Option<Instant>,
-    /// Whether the Writer has been sent that the stream keeps failing.
-    is_failure_reported: bool,
     /// The start of the time in which the stream has had work, but `accepted` has not changed.
     busy_since: Option<Instant>,
     wait: WaitCause,
@@ -95,11 +86,6 @@ struct Entry {
 }
 
 impl Entry {
-    fn keeps_failing(&self) -> bool {
-        self.failing_since
-            .is_some_and(|since| since.elapsed() >= OUTAGE_MAX)
-    }
-
     /// Returns how long the current wait has kept the stream from its work.
     fn wait_duration(&self) -> Duration {
         let since = self.busy_since.and(self.busy_since.max(self.wait_since));
@@ -166,6 +152,7 @@ pub(crate) enum RetryCause {
 }
 
 impl RetryCause {
+    /// Returns whether the application is at fault. Otherwise, another Pod would not help.
     pub(crate) fn is_application(self) -> bool {
         !matches!(self, Self::Parking | Self::Writer)
     }
@@ -288,8 +275,6 @@ impl StatusBoard {
         let state = entry.status.state;
         let is_retrying = state == PushState::Retrying;
         let is_busy = is_retrying || matches!(state, PushState::Asking | PushState::Pushing);
-        let is_failing = entry.status.is_failed_by_application;
-        entry.failing_since = is_failing.then(|| entry.failing_since.unwrap_or(now));
         entry.retrying_since = is_retrying.then(|| entry.retrying_since.unwrap_or(now));
         if entry.busy_since.is_none() {
             entry.longest_wait = None;
@@ -391,19 +376,12 @@ impl StatusBoard {
     /// Returns the reports for a subscription's streams that changed after `version`, and the
     /// current version.
     pub(crate) fn reports(&self, subscription: &str, version: u64) -> (Vec<pb::StreamReport>, u64) {
-        let mut statuses = self.0.statuses.lock();
-        let mut reports = Vec::new();
-        for (key, entry) in statuses.iter_mut() {
-            if &*key.subscription != subscription {
-                continue;
-            }
-            // Time alone changes this, so it has no version.
-            let keeps_failing = entry.keeps_failing();
-            let was_reported = std::mem::replace(&mut entry.is_failure_reported, keeps_failing);
-            if entry.version > version || keeps_failing != was_reported {
-                reports.push(report(key, entry, self.stalled_for(key, entry)));
-            }
-        }
+        let statuses = self.0.statuses.lock();
+        let reports = statuses
+            .iter()
+            .filter(|(key, entry)| &*key.subscription == subscription && entry.version > version)
+            .map(|(key, entry)| report(key, entry, self.stalled_for(key, entry)))
+            .collect();
         (reports, *self.0.version.borrow())
     }
 
@@ -713,7 +691,7 @@ fn report(
         state: status.state.into(),
         message: failing_record.unwrap_or(&status.message).clone(),
         record_fails: failing_record.is_some(),
-        keeps_failing: entry.keeps_failing(),
+        keeps_failing: status.keeps_failing,
         push_records: retrying.map_or(0, |_| status.push_records),
         retrying_ms: retrying.map_or(0, millis),
         unaccepted_time_ms: status.accepted.map_or(0, |_| status.unaccepted_time_ms),
@@ -769,34 +747,6 @@ mod tests {
             retrying,
             [(0, 0), (3_000, 8), (6_000, 4), (0, 0), (3_000, 1)]
         );
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn stream_keeps_failing_after_15_s_of_its_application() {
-        let subscription: Arc<str> = "s".into();
-        let board = StatusBoard::new([Arc::clone(&subscription)]);
-        let key = SubscribedStream::whole(&subscription, "a");
-        for (cause, duration_ms, keeps_failing) in [
-            (RetryCause::Writer, 20_000, false),
-            (RetryCause::Parking, 20_000, false),
-            (RetryCause::NotReady, 10_000, false),
-            (RetryCause::Push(PushFailure::Failed), 4_999, false),
-            (RetryCause::NotStored, 1, true),
-        ] {
-            board.update(&key, |status| {
-                status.state = PushState::Retrying;
-                status.is_failed_by_application = cause.is_application();
-            });
-            let (_, version) = board.reports(&subscription, 0);
-            tokio::time::advance(Duration::from_millis(duration_ms)).await;
-            let (reports, _) = board.reports(&subscription, version);
-            let reported: Vec<_> = reports.iter().map(|it| it.keeps_failing).collect();
-            assert_eq!(
-                reported,
-                vec![true; usize::from(keeps_failing)],
-                "{cause:?}"
-            );
-        }
     }
 
     #[tokio::test(start_paused = true)]

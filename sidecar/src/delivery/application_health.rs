@@ -22,9 +22,10 @@ use crate::application::cursor_request::{self, send_probe};
 use crate::application::{self, ApplicationClient, SendResult};
 use crate::delivery::settings::{ReceivedAssignment, StreamSettings, unsupported_reason};
 use crate::metrics::Metrics;
-use crate::status::OUTAGE_MAX;
 use crate::subscribed_stream::SubscribedStream;
 
+/// An application is down after an outage of this length.
+const OUTAGE_MAX: Duration = Duration::from_secs(15);
 /// An application is healthy once it has responded for as long as its outage, within these bounds.
 const RECOVERY_MIN: Duration = Duration::from_secs(3);
 const RECOVERY_MAX: Duration = Duration::from_secs(10);

@@ -44,6 +44,12 @@ const WAIT_WITH_BUFFER_MAX: Duration = Duration::from_secs(1);
 /// that alternates between failure and success would otherwise set the pace of the others.
 const RECOVERY_PUSHES: u32 = 4;
 
+/// A stream keeps failing once a retry fails this long after the first failure. With the backoff, that
+/// is within the 15 s after which a dead application is down. A retry that is still running, or whose
+/// delay the application has requested, is never given up.
+const FAILING_TIME: Duration = Duration::from_secs(10);
+/// The stream then waits this long, so that the Writer can move it between two pushes.
+const FAILOVER_WAIT: Duration = Duration::from_secs(3);
 /// The first position check after records comes this much earlier than the others, which is after 2 s.
 /// A handler that has not committed them looks caught up until then.
 const EARLY_CHECK_DIVISOR: u32 = 15;
@@ -63,8 +69,8 @@ pub(super) struct Delivery {
     /// When the last push ended.
     pushed_at: Instant,
     claims: Claims,
-    /// Whether the delivery has waited for an assignment with more shards since it last had a position.
-    has_awaited_raise: bool,
+    /// Whether a fault of the shards was given time to end since the position last changed.
+    has_deferred_halt: bool,
     size: PushSize,
     failures: Failures,
     omissions: OmissionTracker,
@@ -115,6 +121,9 @@ struct Failures {
     push: Option<FailedPush>,
     /// Whether the application has failed the last request, which may have had no records.
     has_failed_request: bool,
+    /// When the application started to fail, and whether it has done so for the [`FAILING_TIME`].
+    failing_since: Option<Instant>,
+    keeps_failing: bool,
     /// The rest of the [`RECOVERY_PUSHES`].
     recovery_pushes: u32,
     /// Whether a push has timed out, so that the next one needs a retry slot.
@@ -129,10 +138,21 @@ impl Failures {
         delays: RetryDelays::new(),
         push: None,
         has_failed_request: false,
+        failing_since: None,
+        keeps_failing: false,
         recovery_pushes: 0,
         has_timed_out: false,
         disconnected_at: [None; 2],
     };
+
+    /// Stops the clock, unless the application is still failing.
+    fn reset_if_recovered(&mut self) {
+        let push = self.push.as_ref();
+        if !self.has_failed_request && !push.is_some_and(|it| it.cause.is_application()) {
+            self.failing_since = None;
+            self.keeps_failing = false;
+        }
+    }
 }
 
 impl Delivery {
@@ -146,7 +166,7 @@ impl Delivery {
             needs_check: Some(CheckCause::Event),
             pushed_at: inputs.now,
             claims: Claims::default(),
-            has_awaited_raise: false,
+            has_deferred_halt: false,
             size: PushSize::new(),
             failures: Failures::NONE,
             omissions: OmissionTracker::default(),
@@ -192,6 +212,7 @@ impl Delivery {
             // The Writer may have sent a later count of parked records.
             self.adopt_settings(inputs);
         }
+        self.failures.reset_if_recovered();
         self.follow_up = match event {
             Event::Failed(error) => {
                 self.failures.has_failed_request = error.is_application;
@@ -212,6 +233,21 @@ impl Delivery {
             Event::Probed(probe) => self.handle_probe(probe, inputs),
             Event::Surveyed(halt, positions) => self.handle_survey(halt, &positions),
         };
+        self.failures.reset_if_recovered();
+        self.time_failure(inputs.now);
+    }
+
+    /// Measures for how long the application has been failing, if it has just failed again.
+    fn time_failure(&mut self, now: Instant) {
+        let failures = &mut self.failures;
+        if let Some(Action::BackOff(wait)) = &mut self.follow_up
+            && failures.has_failed_request
+            && now >= *failures.failing_since.get_or_insert(now) + FAILING_TIME
+            && !std::mem::replace(&mut failures.keeps_failing, true)
+        {
+            *wait = FAILOVER_WAIT.max(*wait);
+            self.effects.push(Effect::ReportNow);
+        }
     }
 
     /// Returns what the worker must log, count or announce since the last call.

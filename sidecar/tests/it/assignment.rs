@@ -537,6 +537,7 @@ async fn leases_are_claimed_after_a_reconnect() {
     let writer = writer_with_stream().await;
     let application = FakeApplication::start().await;
     let failovers = Some(pb::Failovers {
+        outages: 1,
         count: 1,
         failed_next_offset: 7,
     });

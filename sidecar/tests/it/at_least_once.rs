@@ -178,6 +178,19 @@ async fn endless_body_acknowledges_and_retry_after_is_honoured() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_retry_is_not_given_up() {
+    let test = Fixture::new(1, 1).await;
+    test.respond(Duration::ZERO, 500);
+    test.respond(Duration::from_secs(25), 500);
+    test.respond(LONG_TIMEOUT, 204);
+    let _pusher = test.start().await;
+    let report = wait_for_report(&test.writer, "a", "the failure", |it| it.keeps_failing).await;
+    assert!(report.retrying_ms >= 25_000, "{report:?}");
+    // The Writer has time to move the shard before the next request.
+    test.assert_received([0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failing_stores_stop_delivery_and_blame_no_record() {
     let test = Fixture::new(UNSTORED_RECORDS_MAX as usize + 1, 1).await;
     let writer = &test.writer;

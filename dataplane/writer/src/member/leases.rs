@@ -36,7 +36,8 @@ const LEASE_DURATION_MAX: Duration = Duration::from_secs(9);
 const BALANCE_MOVES_MAX: usize = 8;
 const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a stream may fail over until an application gets past the push that failed.
+/// How often a stream may fail over until an application gets past the push that failed. Failovers
+/// from applications that respond do not use up those from applications that do not.
 const FAILOVERS_MAX: u32 = 2;
 
 /// How long after its failover a stream may be about to crash its new application.
@@ -264,7 +265,7 @@ impl Lease {
         } else if report.map_or(holder.has_reported, pb::StreamReport::has_stopped) {
             self.until = self.until.min(now);
             return;
-        } else if is_failing(holder, report) {
+        } else if holder.health == ApplicationHealth::Down {
             // The holder's push may hang for a long time, so the lease expires instead.
             return;
         }
@@ -274,7 +275,7 @@ impl Lease {
     }
 
     /// Returns the stream's failovers after one more, given the last report of its holder.
-    fn next_failovers(&self, report: Option<&pb::StreamReport>) -> pb::Failovers {
+    fn next_failovers(&self, report: Option<&pb::StreamReport>, is_outage: bool) -> pb::Failovers {
         let before = self.failovers.unwrap_or_default();
         let failed_next_offset = report.and_then(|report| {
             // Between two records of a shard, there is about one of each other shard.
@@ -293,6 +294,7 @@ impl Lease {
         });
         pb::Failovers {
             count: before.count.saturating_add(1),
+            outages: before.outages.saturating_add(is_outage.into()),
             failed_next_offset: failed_next_offset.unwrap_or(before.failed_next_offset),
         }
     }
@@ -671,14 +673,17 @@ impl LeaseTable {
                 continue;
             };
             let report = holder.reports.get(stream);
-            let failovers = lease.next_failovers(report);
-            if !is_failing(&holder, report)
-                || !lease.is_held(now)
-                || failovers.count > FAILOVERS_MAX
-            {
+            let is_outage = holder.health != ApplicationHealth::Healthy;
+            let failovers = lease.next_failovers(report, is_outage);
+            let count = if is_outage {
+                failovers.outages
+            } else {
+                failovers.count
+            };
+            if !is_failing(&holder, report) || !lease.is_held(now) || count > FAILOVERS_MAX {
                 continue;
             }
-            let is_last = failovers.count == FAILOVERS_MAX;
+            let is_last = count == FAILOVERS_MAX;
             let targets = targets.get_or_insert_with(|| FailoverTargets::new(workloads));
             let best = targets.choose(&holder, is_last);
             let Some(target) = best.and_then(|id| workloads.get_mut(&id)) else {

@@ -18,6 +18,8 @@ use crate::read::buffer::{PushContent, ReadBuffer};
 /// After a raise of the shards, another pusher can split a position before this one has the new
 /// assignment. The assignment ends this wait.
 const RAISE_WAIT: Duration = Duration::from_secs(10);
+/// Some frameworks commit a split only after they have responded.
+const LATE_COMMIT_WAIT: Duration = Duration::from_secs(2);
 
 impl Delivery {
     pub(super) fn locate(&mut self) -> Action {
@@ -82,14 +84,21 @@ impl Delivery {
         }
     }
 
-    /// Halts because of the application's shards. More of them than expected may only mean that the
-    /// assignment is about to change, so that fault must be found twice.
+    /// Halts because of the application's shards. A fault that a raise can cause for a moment must be
+    /// found twice.
     pub(super) fn halt_on_shards(&mut self, halt: Halt) -> Option<Action> {
-        let is_too_few = matches!(halt.reason, HaltReason::Shards(ShardFault::TooFew(_)));
-        if is_too_few && !std::mem::replace(&mut self.has_awaited_raise, true) {
+        let is_fault = |fault| halt.reason == HaltReason::Shards(fault);
+        let wait = if matches!(halt.reason, HaltReason::Shards(ShardFault::TooFew(_))) {
+            Some(RAISE_WAIT)
+        } else {
+            is_fault(ShardFault::IgnoresPositions).then_some(LATE_COMMIT_WAIT)
+        };
+        if let Some(wait) = wait
+            && !std::mem::replace(&mut self.has_deferred_halt, true)
+        {
             self.phase = Phase::Locating;
             self.report_asking();
-            return Some(Action::BackOff(RAISE_WAIT));
+            return Some(Action::BackOff(wait));
         }
         self.enter_halt(halt);
         None
@@ -142,7 +151,7 @@ impl Delivery {
     /// Continues at a position that the application has reported.
     pub(super) fn resume_at(&mut self, position: Position, inputs: &Inputs<'_>) {
         let has_moved = self.stored() != Some(position);
-        self.has_awaited_raise &= !has_moved;
+        self.has_deferred_halt &= !has_moved;
         match &mut self.phase {
             // The buffer may be in a later epoch than a position that has not moved.
             _ if !has_moved => {}

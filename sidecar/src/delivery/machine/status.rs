@@ -48,12 +48,9 @@ impl Delivery {
             let is_only_error = crashes || failed.error == message;
             state == PushState::Retrying && failed.record_fails && is_only_error
         });
-        let failed_cause = self.failures.push.as_ref().map(|it| it.cause);
-        let is_application = self.failures.has_failed_request
-            || failed_cause.is_some_and(RetryCause::is_application);
         let progress = &self.progress;
         PushStatus {
-            is_failed_by_application: state == PushState::Retrying && is_application,
+            keeps_failing: state == PushState::Retrying && self.failures.keeps_failing,
             failing_record_message: failing_record
                 .map(|failed| failing_record_message(&self.key, failed.first_offset, &message)),
             state,

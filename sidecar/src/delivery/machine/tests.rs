@@ -286,15 +286,25 @@ fn record_that_is_accepted_but_not_stored_is_failing() {
 }
 
 #[test]
-fn failed_position_check_counts_against_the_application() {
-    for (fault, is_application) in [(Fault::EmptyResponse, true), (Fault::WriterDown, false)] {
-        let mut model = model_with(Shard::WHOLE, &[]);
-        model.inject(Fail(fault));
-        model.run_until(is_in(PushState::Retrying));
-        let status = model.delivery.status();
-        assert_eq!(status.is_failed_by_application, is_application, "{fault:?}");
+fn stream_keeps_failing_once_a_retry_fails_after_ten_seconds() {
+    for (records, fault, is_application) in [
+        (&[Good][..], Fault::NotReady, true),
+        (&[], Fault::EmptyResponse, true),
+        (&[], Fault::WriterDown, false),
+    ] {
+        let mut model = model_with(Shard::WHOLE, records);
+        if !records.is_empty() {
+            model.run_until(sends_records);
+        }
+        // Each backoff of the model takes 2 s.
+        for seconds in (0..20).step_by(2) {
+            model.inject(Fail(fault));
+            model.run_until(|model| matches!(model.action, Action::BackOff(_)));
+            let keeps_failing = model.delivery.status().keeps_failing;
+            assert_eq!(keeps_failing, is_application && seconds >= 10, "{fault:?}");
+        }
         model.run_until(is_idle);
-        assert!(!model.delivery.status().is_failed_by_application);
+        assert!(!model.delivery.status().keeps_failing);
     }
 }
 

@@ -371,6 +371,7 @@ async fn claimed_stream_is_reserved_until_leases_are_granted() {
     let leader = Leader::of("a", 1);
     let mut one = leader.attach("1");
     let failovers = Some(pb::Failovers {
+        outages: 1,
         count: 1,
         failed_next_offset: 7,
     });

@@ -277,6 +277,7 @@ with_and_without_shards! {
     failover_prefers_a_pod_that_has_accepted_records,
     last_failover_does_not_return_to_a_bad_release,
     bad_record_moves_twice_and_then_stays,
+    stream_that_has_moved_twice_still_leaves_a_dead_pod,
     pod_in_a_slow_crash_loop_gets_no_streams_back,
     pause_of_the_leader_moves_no_stream,
     holder_finishes_its_push_before_a_stream_moves,
@@ -456,6 +457,20 @@ fn bad_record_moves_twice_and_then_stays(shards: u32) {
         assert_eq!(reasons, expected, "{pods}");
         assert!(model.moves.len() <= 4, "{:?}", model.moves);
     }
+}
+
+fn stream_that_has_moved_twice_still_leaves_a_dead_pod(shards: u32) {
+    let mut model = Model::new(1, 2, shards);
+    model
+        .pods
+        .values_mut()
+        .for_each(|pod| pod.has_accepted_records = true);
+    model.bad_record = Some(model.cursor(0));
+    model.run(60);
+    assert_eq!((model.loads(), model.moves.len()), (vec![1, 0], 2));
+    model.pod(1).health = Down;
+    model.run(5);
+    assert_eq!(model.loads(), [0, 1]);
 }
 
 fn pod_in_a_slow_crash_loop_gets_no_streams_back(shards: u32) {
@@ -690,7 +705,7 @@ fn random_histories_converge_and_then_stand_still(shards: u32) {
             }
             for (_, grant) in held {
                 assert_eq!(
-                    grant.failovers.map(|it| it.count),
+                    grant.failovers.map(|it| it.outages),
                     Some(FAILOVERS_MAX),
                     "seed {seed}"
                 );
@@ -756,6 +771,7 @@ fn failed_push_of_a_shard_spans_the_records_of_others() {
         failovers,
         [Some(pb::Failovers {
             count: 1,
+            outages: 1,
             failed_next_offset: 37
         }); 4]
     );
