@@ -306,21 +306,27 @@ fn invalid_flags_are_rejected() {
     }
 }
 
-/// An application that records the values, and keeps its positions in memory.
-struct RecordingApplication(Arc<Mutex<Vec<String>>>, Mutex<BTreeMap<String, Position>>);
+#[derive(Default)]
+struct RecordingApplication {
+    values: Arc<Mutex<Vec<String>>>,
+    /// The position of each cursor. Without them, the application accepts every push.
+    positions: Option<Mutex<BTreeMap<String, Position>>>,
+}
 
 #[tonic::async_trait]
 impl Consumer for RecordingApplication {
     async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushResponse>, Status> {
         let push = request.into_inner();
-        let mut positions = self.1.lock().unwrap();
-        let stored = positions.get(&push.cursor).copied();
-        if stored != push.base {
-            let result = Some(PushResult::WrongOffset(WrongOffset { stored }));
-            return Ok(Response::new(PushResponse { result }));
+        let mut values = self.values.lock().unwrap();
+        if let Some(positions) = &self.positions {
+            let mut positions = positions.lock().unwrap();
+            let stored = positions.get(&push.cursor).copied();
+            if stored != push.base {
+                let result = Some(PushResult::WrongOffset(WrongOffset { stored }));
+                return Ok(Response::new(PushResponse { result }));
+            }
+            positions.extend(push.positions);
         }
-        positions.extend(push.positions);
-        let mut values = self.0.lock().unwrap();
         for batch in push.batches {
             for record in Batch::decode(batch).unwrap().iter() {
                 values.push(String::from_utf8(record.unwrap().1.value.to_vec()).unwrap());
@@ -337,7 +343,7 @@ async fn grpc_handler_without_a_position_fails_test_app() {
         .await
         .unwrap();
     let port = accept.local_address().unwrap().port().to_string();
-    let service = ConsumerServer::new(RecordingApplication(Arc::default(), Mutex::default()));
+    let service = ConsumerServer::new(RecordingApplication::default());
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(
         net::server()
@@ -365,8 +371,10 @@ async fn subscribed_streams_are_created_and_pushed() {
             .unwrap();
         let port = accept.local_address().unwrap().port();
         let values = Arc::<Mutex<Vec<String>>>::default();
-        let service =
-            ConsumerServer::new(RecordingApplication(Arc::clone(&values), Mutex::default()));
+        let service = ConsumerServer::new(RecordingApplication {
+            values: Arc::clone(&values),
+            positions: Some(Mutex::default()),
+        });
         let server = net::server().add_service(service);
         tasks.spawn(server.serve_with_incoming(net::incoming(accept)));
         applications.push((port, values));

@@ -201,7 +201,11 @@ impl ReleaseSimulation {
         );
         let mut pods = self.bugs.fix_all();
         pods.dedup();
-        ensure!(pods.len() == 3, "the record was tried on the pods {pods:?}");
+        // A move for balance can precede the two failovers.
+        ensure!(
+            (3..=4).contains(&pods.len()),
+            "the record was tried on the pods {pods:?}"
+        );
         Ok(())
     }
 
