@@ -248,7 +248,7 @@ else
 endif
 
 # The tests use the ports of the documentation, so they run in a private network.
-clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE) ## test the HTTP API with well-known clients for Python, Go and JavaScript
+clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE) ## test the HTTP API with well-known clients for Python, Go and JavaScript, and batches with ClickHouse
 	$(require_go)
 	CGO_ENABLED=0 go build -C e2e/tests/clients/go -o $(abspath $(TARGET))/go-client .
 	cd e2e/tests/clients && PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=../http NO_PROXY='*' no_proxy='*' \
@@ -260,11 +260,11 @@ clients-test: build $(PYTHON_CLIENTS) $(NODE_CLIENTS) $(CLOUDEVENTS_CONFORMANCE)
 kafka-test: $(if $(BIN),,build) $(PYTHON) $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM) $(KAFKAJS) ## test Kafka's clients, Debezium and the import; TESTS=Kills and CLIENTS="java kcat" select some
 	$(require_go)
 	$(call require,kcat,on Debian: apt-get install kcat)
-	CGO_ENABLED=0 go build -C e2e/tests/kafka/drivers -buildvcs=false $(GO_FLAGS) -o $(abspath $(TARGET))/franz-go-driver .
+	CGO_ENABLED=0 go build -C e2e/tests/kafka/drivers -buildvcs=false $(GO_FLAGS) -o $(abspath $(TARGET))/kafka-go-driver .
 	cd e2e/tests/kafka && PATH="$(abspath $(or $(BIN),$(TARGET)/debug)):$$PATH" PYTHONPATH=../http NO_PROXY='*' no_proxy='*' \
 		KAFKA=$(KAFKA) KAFKA_TOOLS=$(KAFKA_TOOLS) DEBEZIUM=$(DEBEZIUM) NODE_PATH=$(KAFKAJS)/node_modules \
-		FRANZ_GO=$(abspath $(TARGET))/franz-go-driver CLIENTS="$(CLIENTS)" unshare --map-root-user --net sh -c \
-		'ip link set lo up && $(PYTHON)/bin/python -B -m unittest -v $(TESTS:%=-k %) test_producers test_debezium test_kafka'
+		GO_DRIVER=$(abspath $(TARGET))/kafka-go-driver CLIENTS="$(CLIENTS)" unshare --map-root-user --net sh -c \
+		'ip link set lo up && $(PYTHON)/bin/python -B -m unittest -v $(TESTS:%=-k %) test_producers test_debezium test_kafka test_round_trips'
 
 # MYSQL=DIRECTORY uses the installation of MySQL in that directory instead of MariaDB.
 databases-test: build examples-all migration-tools ## test the samples and recipes on real databases, under faults; TESTS="java outbox" selects tests

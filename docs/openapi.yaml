@@ -211,7 +211,7 @@ components:
         closed: {type: boolean, description: Whether the stream is closed for appends.}
     Appended:
       type: object
-      description: The offsets and `next` are null for an empty batch of CloudEvents without a cursor, for a split body without records, and for a duplicate that is older than the producer's last 16 appends.
+      description: The offsets and `next` are null for an empty batch of CloudEvents without a cursor, and for a split body without records.
       required: [first_offset, next_offset, next, duplicate]
       properties:
         first_offset: {type: [integer, "null"], format: int64, description: The offset of the first appended record.}
@@ -278,5 +278,6 @@ components:
         safe_offset: {type: integer, format: int64, description: For EPOCH_CHANGED. The highest offset at which an older position is still valid.}
         expected_sequence: {type: integer, format: int64, description: For OUT_OF_ORDER. The sequence number to continue with.}
         record_count: {type: integer, format: int64, description: Only with `split`. The number of records at the start of the body that were acknowledged before the failure.}
+        next_line: {type: integer, format: int64, description: "Only with `split`. The line of the decompressed body, counted from 1, at which to continue. All earlier lines were written, and no other. It is absent if that is not certain."}
         wait_for: {$ref: "#/components/schemas/Position"}
         cursor_value: {type: [string, "null"], description: "Only for WRONG_CURSOR: the stored value, or null if there is none."}

@@ -88,6 +88,9 @@ jobs:
       - name: Install kcat and PostgreSQL
         if: matrix.id == 'kafka'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends kcat postgresql
+      - name: Install ClickHouse
+        if: matrix.id == 'clients'
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends clickhouse-server
       - name: Install the databases
         if: matrix.id == 'databases'
         run: >-

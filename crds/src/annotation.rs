@@ -15,6 +15,9 @@ pub const INJECT: &str = "pyramid.dev/inject";
 /// Pod annotation that selects when the pusher is ready: `Local`, `Handler`, `Connected` or
 /// `CaughtUp`.
 pub const READINESS: &str = "pyramid.dev/readiness";
+/// Pod annotation that names a Secret in the Pod's namespace. The pusher sends each of its entries
+/// as a header to the Pod's HTTP handlers.
+pub const HEADERS_SECRET: &str = "pyramid.dev/headers-secret";
 /// Pod annotation that sets the pusher's CPU request.
 pub const PUSHER_CPU_REQUEST: &str = "pyramid.dev/pusher-cpu-request";
 /// Pod annotation that sets the pusher's CPU limit.

@@ -37,6 +37,8 @@ pub const STREAMS_MAX: usize = 1024;
 pub const PARKED_IN_A_ROW_MAX: i32 = 1000;
 /// The default value of [`OnReject::max_in_a_row`].
 pub const PARKED_IN_A_ROW_DEFAULT: i32 = 10;
+/// The largest value of [`OnReject::after_seconds`], which is a week.
+pub const PARK_AFTER_SECONDS_MAX: i32 = 604_800;
 /// The largest stream id or epoch, which has 53 bits.
 pub const ID_MAX: i64 = (1 << 53) - 1;
 
@@ -138,6 +140,16 @@ pub const ID_MAX: i64 = (1 << 53) - 1;
         "!has(self.target.healthPath) || self.delivery.guarantee == 'AtLeastOnce'"
     )
     .message("target.healthPath needs delivery.guarantee AtLeastOnce; other handlers are probed with a push"),
+    validation = Rule::new(
+        "!has(self.onReject) || !has(self.onReject.afterSeconds) || \
+         self.delivery.guarantee == 'AtLeastOnce'"
+    )
+    .message("onReject.afterSeconds needs delivery.guarantee AtLeastOnce; other handlers reject records themselves"),
+    validation = Rule::new(
+        "!has(self.delivery.batch) || !self.delivery.batch || \
+         self.delivery.guarantee == 'AtLeastOnce'"
+    )
+    .message("delivery.batch needs delivery.guarantee AtLeastOnce; other handlers always get batches"),
     validation = Rule::new(
         "self.delivery.guarantee != 'AtLeastOnce' || \
          (self.delivery.mode == 'Exclusive' && self.target.protocol == 'HTTP')"
@@ -271,6 +283,9 @@ pub struct Skip {
         .message("the key of a skip must have at most 2048 bytes")
     )]
     pub key: String,
+    /// If true, each record is first copied to the Stream in onReject.parkTo.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub park: bool,
     /// Why the record is skipped, in at most 256 bytes.
     #[schemars(length(min = 1, max = SKIP_REASON_BYTES_MAX))]
     #[x_kube(
@@ -327,6 +342,13 @@ pub struct OnReject {
     #[serde(default = "default_max_in_a_row")]
     #[schemars(range(min = 1, max = PARKED_IN_A_ROW_MAX))]
     pub max_in_a_row: i32,
+    /// With AtLeastOnce, a record is also parked once the endpoint has failed on it for this many
+    /// seconds. Timeouts, broken connections, a Retry-After and the statuses 401, 403, 408, 429, 502,
+    /// 503 and 504 never count. After maxInARow, the record is retried instead. By default, only the
+    /// status 422 parks a record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = PARK_AFTER_SECONDS_MAX))]
+    pub after_seconds: Option<i32>,
 }
 
 fn default_max_in_a_row() -> i32 {
@@ -434,7 +456,8 @@ pub struct Delivery {
     #[schemars(range(min = 1, max = 3600))]
     pub push_timeout_seconds: i32,
     /// The maximum number of records in one push. A push over HTTP never has more than 4096. With
-    /// AtLeastOnce, it is the number of records per shard that a crash can repeat, at most 100.
+    /// AtLeastOnce, it is the number of records per shard that a crash can repeat, which is at most
+    /// 100 without delivery.batch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1_000_000))]
     pub max_push_records: Option<i32>,
@@ -443,6 +466,16 @@ pub struct Delivery {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 3_145_728))]
     pub max_push_bytes: Option<i32>,
+    /// The maximum number of requests that this Subscription has open at one Pod, besides probes.
+    /// Set it to the number of the application's workers. Waiting for a turn is no timeout. Defaults
+    /// to 64.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 64))]
+    pub max_concurrency: Option<i32>,
+    /// With AtLeastOnce, posts many records in one request, as JSON lines. A request has the records
+    /// that are there, and never waits for more. A crash can repeat one request per shard.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub batch: bool,
 }
 
 impl Default for Delivery {
@@ -455,6 +488,8 @@ impl Default for Delivery {
             push_timeout_seconds: default_push_timeout(),
             max_push_records: None,
             max_push_bytes: None,
+            max_concurrency: None,
+            batch: false,
         }
     }
 }
@@ -508,9 +543,12 @@ pub struct Target {
     /// can forge records.
     #[serde(default)]
     pub protocol: Protocol,
-    /// The path of the HTTP handler. Defaults to /.
+    /// The path of the HTTP handler, which may have a query. Defaults to /.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 128), regex(pattern = "^/[A-Za-z0-9/._~-]*$"))]
+    #[schemars(
+        length(min = 1, max = 512),
+        regex(pattern = "^/[A-Za-z0-9/._~-]*([?][A-Za-z0-9/._~%&=+-]+)?$")
+    )]
     pub path: Option<String>,
     /// With AtLeastOnce, the path on this port that is probed with GET. A status from 200 to 399
     /// means that the endpoint works. Defaults to the httpGet probe of its container. Without

@@ -131,7 +131,7 @@ pub enum ReadPath {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationResult {
-    /// The offsets are absent only for a duplicate that is too old for the Writer to remember them.
+    /// The offsets are as the Writer returned them. A missing one is a violation.
     Appended {
         first: Option<u64>,
         next: Option<u64>,

@@ -570,9 +570,11 @@ impl Appender {
                 | Reason::NotLeader
                 | Reason::ResourceExhausted
                 | Reason::WalFull
-        ) || self.is_producer() && refusal.reason() == Reason::OutOfOrder;
+        );
+        // With the effect `UNKNOWN`, a resent append would have been too old to be compared.
+        let is_gap = refusal.reason() == Reason::OutOfOrder && refusal.effect() == Effect::NoEffect;
         ensure!(
-            is_expected,
+            is_expected || self.is_producer() && is_gap,
             ProtocolViolation(format!("unexpected refusal: {reason}"))
         );
         Ok(SessionStep::Break)

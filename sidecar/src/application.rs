@@ -4,12 +4,15 @@
 pub(crate) mod adapter;
 pub(crate) mod cursor_request;
 mod event;
+mod fixed_headers;
 mod grpc;
 mod health_check;
 pub(crate) mod http;
 pub(crate) mod negotiation;
 mod position_store;
 pub(crate) mod push_size;
+mod record_headers;
+mod refusal;
 pub(crate) mod store_pacer;
 
 use std::fmt;
@@ -26,12 +29,14 @@ use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::Connect;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
+pub use self::fixed_headers::{FixedHeaders, InvalidHeaders};
 use self::grpc::GrpcClient;
 pub use self::health_check::HealthCheck;
 use self::http::HttpClient;
+pub(crate) use self::refusal::SEND_TOKEN;
 use crate::application::push_size::{RequestLimit, records_that_fit};
 
 /// The default size limit of a push over HTTP, before it is converted to JSON.
@@ -44,11 +49,15 @@ const HTTP_PUSH_BYTES: usize = 1 << 20;
 pub struct Target {
     /// The application's `host:port`.
     pub address: String,
-    /// The path of its HTTP handler, or `None` for gRPC.
+    /// The path and query of its HTTP handler, or `None` for gRPC.
     pub http_path: Option<String>,
+    /// The headers of each HTTP request.
+    pub headers: FixedHeaders,
+    /// Whether an at-least-once endpoint gets many records in one request.
+    pub batch: bool,
     /// The request that probes an at-least-once endpoint. Without one, only the port is checked.
     pub health_check: Option<HealthCheck>,
-    /// The limits of one push.
+    /// The limits of the pushes.
     pub limits: PushLimits,
 }
 
@@ -64,9 +73,19 @@ impl Target {
         Self {
             address,
             http_path: None,
+            headers: FixedHeaders::default(),
+            batch: false,
             health_check: None,
             limits: PushLimits::default(),
         }
+    }
+
+    /// Splits `NAME=TARGET` at the sign that precedes the target. A name and a query can both
+    /// contain that sign.
+    #[must_use]
+    pub fn split_name(text: &str) -> Option<(&str, &str)> {
+        let index = text.find("=http://").or_else(|| text.rfind('='))?;
+        Some((text.get(..index)?, text.get(index + 1..)?))
     }
 }
 
@@ -82,12 +101,15 @@ impl FromStr for Target {
         };
         let uri: Uri = text.parse().map_err(|_| InvalidTarget)?;
         let (host, port) = uri.host().zip(uri.port_u16()).ok_or(InvalidTarget)?;
-        if host.is_empty() || port == 0 || uri.query().is_some() || text.contains('@') {
+        if host.is_empty() || port == 0 || text.contains(['@', '#']) {
             return Err(InvalidTarget);
         }
         let http_path = match uri.scheme_str() {
             None => None,
-            Some("http") => Some(uri.path().to_owned()),
+            Some("http") => Some(match uri.query() {
+                Some(query) => format!("{}?{query}", uri.path()),
+                None => uri.path().to_owned(),
+            }),
             Some(_) => return Err(InvalidTarget),
         };
         Ok(Self {
@@ -146,13 +168,22 @@ pub enum Error {
         message: String,
         advice: &'static str,
     },
+    /// The endpoint of an at-least-once subscription returned an error that a record of the request
+    /// may have caused.
+    #[error("the application at {address} returned {status}: {message}; {advice}")]
+    RecordFailed {
+        address: String,
+        status: String,
+        message: String,
+        advice: &'static str,
+    },
     /// A batch was corrupted in memory, and must be read again.
     #[error("the push is corrupt and was not sent")]
     Corrupt,
-    /// The request for one record of an at-least-once subscription timed out.
+    /// A request of an at-least-once subscription timed out.
     #[error(
-        "the application at {address} did not respond within {deadline:?}; check what is \
-         blocking it, or raise the Subscription's spec.delivery.pushTimeoutSeconds"
+        "the application at {address} did not finish its response within {deadline:?}; check \
+         what is blocking it, or raise the Subscription's spec.delivery.pushTimeoutSeconds"
     )]
     RequestTimeout { address: String, deadline: Duration },
     /// The endpoint of an at-least-once subscription has asked for a later attempt.
@@ -193,6 +224,7 @@ impl From<&Error> for PushFailure {
             | Error::OtherProtocol { .. } => Self::Unreachable,
             Error::Timeout { .. } | Error::RequestTimeout { .. } => Self::Timeout,
             Error::Failed { .. }
+            | Error::RecordFailed { .. }
             | Error::Corrupt
             | Error::NotReady { .. }
             | Error::Writer(_)
@@ -238,6 +270,8 @@ pub struct ApplicationClient {
     request_limit: Arc<Mutex<RequestLimit>>,
     /// The only permit for a trial of the request limit.
     trial: Arc<Semaphore>,
+    /// One permit for each request that may be open, if the subscription limits them.
+    turns: Option<Arc<Semaphore>>,
     /// The Writer that has the positions, if the subscription is at-least-once.
     writer: Option<Client>,
 }
@@ -274,12 +308,15 @@ impl ApplicationClient {
         let target = Arc::new(target.clone());
         let request_limit = Arc::new(Mutex::new(RequestLimit::new()));
         let trial = Arc::new(Semaphore::new(1));
+        let turns = target.limits.concurrency_max;
+        let turns = turns.map(|it| Arc::new(Semaphore::new(it.max(1) as usize)));
         Ok(Self {
             transport,
             target,
             disconnects,
             request_limit,
             trial,
+            turns,
             writer: None,
         })
     }
@@ -291,6 +328,20 @@ impl ApplicationClient {
             writer,
             ..self.clone()
         }
+    }
+
+    /// Waits until a push of `records` records may be sent, and returns the permit to hold until it
+    /// has ended. There is none without a limit, or if the Writer answers the push.
+    pub(crate) async fn wait_for_turn(&self, records: u64) -> Option<OwnedSemaphorePermit> {
+        let reaches_application = records > 0 || self.writer.is_none();
+        let turns = self.turns.clone().filter(|_| reaches_application)?;
+        // The semaphore is never closed.
+        turns.acquire_owned().await.ok()
+    }
+
+    /// Returns whether an at-least-once endpoint gets each push in one request.
+    pub(crate) fn posts_batches(&self) -> bool {
+        self.target.batch
     }
 
     /// Returns the transport of an HTTP application.
@@ -481,11 +532,15 @@ mod tests {
             ("[::1]:1", "[::1]:1"),
             ("http://localhost:8081", "http://localhost:8081/"),
             ("http://localhost:8081/a/b", "http://localhost:8081/a/b"),
+            (
+                "http://localhost:8123?a=b+c",
+                "http://localhost:8123/?a=b+c",
+            ),
         ] {
             assert_eq!(text.parse::<Target>().unwrap().to_string(), expected);
         }
         for text in
-            "|0|65536|a|a:0|:1|a:1/b|http://a|https://a:1|http://a:1?b|http://u@a:1".split('|')
+            "|0|65536|a|a:0|:1|a:1/b|http://a|https://a:1|http://a:1/#b|http://u@a:1".split('|')
         {
             assert_eq!(text.parse::<Target>(), Err(InvalidTarget), "{text}");
         }

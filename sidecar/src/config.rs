@@ -9,7 +9,7 @@ use pyramid_protocol::shard::is_subscription_name;
 use pyramid_runtime::net::is_loopback;
 use pyramid_runtime::{Entropy, SystemEntropy, duration};
 
-use crate::application::{HealthCheck, PushLimits, Target};
+use crate::application::{FixedHeaders, HealthCheck, InvalidHeaders, PushLimits, Target};
 use crate::health::Readiness;
 use crate::memory::memory_limit;
 
@@ -119,6 +119,21 @@ pub struct Args {
         value_parser = clap::value_parser!(u32).range(1..), help_heading = PUSH_HEADING)]
     max_push_records: Option<u32>,
 
+    /// Maximum number of open requests of each subscription. Waiting for a turn is no timeout.
+    #[arg(long, env = "PYRAMID_MAX_CONCURRENCY", value_name = "N",
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)),
+        help_heading = PUSH_HEADING)]
+    max_concurrency: Option<u32>,
+
+    /// Post many records in one request to an at-least-once endpoint, as JSON lines.
+    #[arg(long, env = "PYRAMID_BATCH", help_heading = PUSH_HEADING)]
+    batch: bool,
+
+    /// Directory with one file for each header that is added to HTTP requests, such as
+    /// Authorization or Host. It is read once, at the start.
+    #[arg(long, env = "PYRAMID_HEADERS_DIR", value_name = "DIR", help_heading = PUSH_HEADING)]
+    headers_dir: Option<PathBuf>,
+
     /// Path on which an at-least-once endpoint is probed with GET, such as /healthz. Without it, an
     /// open port counts as working.
     #[arg(long, env = "PYRAMID_HEALTH_PATH", value_name = "PATH", help_heading = PUSH_HEADING)]
@@ -209,6 +224,9 @@ pub enum Error {
     /// The health path is invalid.
     #[error("invalid --health-path {path:?}; expected a path such as /healthz")]
     HealthPath { path: String },
+    /// The request headers are invalid.
+    #[error(transparent)]
+    Headers(#[from] InvalidHeaders),
     /// A subscription is listed twice, so two tasks would push the same streams.
     #[error("duplicate subscription {name:?}")]
     Duplicate { name: String },
@@ -228,13 +246,18 @@ impl TryFrom<Args> for Config {
         let limits = PushLimits {
             push_records_max: args.max_push_records,
             push_bytes_max: None,
+            concurrency_max: args.max_concurrency,
         };
+        let headers = args.headers_dir.as_deref().map(FixedHeaders::read);
+        let headers = headers.transpose()?.unwrap_or_default();
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
             let mut subscription = parse_subscription(&text, limits)
                 .ok_or_else(|| Error::Subscription { text: text.clone() })?;
+            let target = &mut subscription.application;
+            target.headers = headers.clone();
+            target.batch = args.batch;
             if let Some(path) = &args.health_path {
-                let target = &mut subscription.application;
                 let check = HealthCheck::new(&target.address, path, &[])
                     .ok_or_else(|| Error::HealthPath { path: path.clone() })?;
                 target.health_check = Some(check);
@@ -278,7 +301,7 @@ fn random_pod_name() -> String {
 }
 
 fn parse_subscription(text: &str, limits: PushLimits) -> Option<Subscription> {
-    let (name, target) = text.rsplit_once('=').unwrap_or((text, APP_PORT));
+    let (name, target) = Target::split_name(text).unwrap_or((text, APP_PORT));
     let application = Target {
         limits,
         ..target.parse().ok()?
@@ -406,6 +429,9 @@ mod tests {
             );
         }
         assert!(config(&"n".repeat(NAME_BYTES_MAX)).is_ok());
+        let with_query = &config("y=z=http://127.0.0.1:1/?a=b").unwrap().subscriptions[0];
+        assert_eq!(with_query.name, "y=z");
+        assert_eq!(with_query.application.http_path.as_deref(), Some("/?a=b"));
         assert_eq!(
             config("x=1,x=2"),
             Err(Error::Duplicate {

@@ -17,17 +17,21 @@
 //! Writer if the subscription is at-least-once.
 
 pub mod application;
+mod cloudevents;
 pub mod config;
 mod delivery;
 mod error;
 mod event_attributes;
+mod fault_log;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod graceful_stop;
 pub mod health;
+mod json_fields;
 mod local;
 mod memory;
 mod metrics;
+mod parked_headers;
 pub mod pod;
 pub mod pusher;
 mod read;

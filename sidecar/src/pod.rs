@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use self::bootstrap::ConfigState;
 pub use self::config::{Config, Timing};
 use self::identity::CertificateManager;
-use crate::application::{HealthCheck, Target};
+use crate::application::{FixedHeaders, HealthCheck, Target};
 use crate::error::Error;
 use crate::pusher::{
     ListenAddresses, Ports, PusherParts, certificate_metrics, listen, listen_on_loopback, serve,
@@ -182,6 +182,7 @@ fn upstream_pool(
             .collect(),
         pod_ip: config.pod_ip,
         container_probes: config.container_probes.clone(),
+        headers: config.headers.clone(),
         connect: Arc::clone(connect),
         entropy: Arc::clone(entropy),
         call_timeout: config.timing.call_timeout,
@@ -266,6 +267,7 @@ struct UpstreamPool {
     append: Vec<String>,
     pod_ip: IpAddr,
     container_probes: Vec<ContainerProbe>,
+    headers: FixedHeaders,
     connect: Arc<dyn Connect>,
     entropy: Arc<dyn Entropy>,
     call_timeout: Duration,
@@ -352,6 +354,8 @@ impl UpstreamPool {
         Target {
             address,
             http_path: route.http_path.clone(),
+            headers: self.headers.clone(),
+            batch: route.batch,
             health_check,
             limits: route.limits,
         }

@@ -1,7 +1,6 @@
 //! [`StatusBoard`]: the shared status of all streams, for reports, metrics and the `Local` service.
 
 pub(crate) mod append_health;
-pub(crate) mod fault_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +16,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::application::PushFailure;
+use crate::fault_log::FaultLog;
 use crate::status::append_health::AppendHealth;
-use crate::status::fault_log::FaultLog;
 use crate::subscribed_stream::SubscribedStream;
 
 /// A stream that has work but makes no progress for this long is reported as `RETRYING`. This is

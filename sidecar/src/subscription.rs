@@ -27,13 +27,13 @@ use crate::delivery::settings::{ReceivedAssignment, StreamSettings, unsupported_
 use crate::delivery::shard_group::ShardGroup;
 use crate::delivery::worker::StreamWorker;
 use crate::error::Error;
+use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
 use crate::memory::PushBudget;
 use crate::metrics::Metrics;
 use crate::read::shared::SharedReads;
 use crate::read::stream::ReadContext;
 use crate::routes::{DeliveryRoute, Routes};
-use crate::status::fault_log::FaultLog;
 use crate::status::{ParkedTotal, StatusBoard};
 use crate::subscribed_stream::SubscribedStream;
 use crate::subscription::attachment::AttachmentTask;
@@ -118,6 +118,11 @@ impl SubscriptionTask {
             upstream,
             application,
         } = delivery;
+        // Streams whose pushes hang leave half of the turns to the others.
+        let retry_slots = match application.limits.concurrency_max {
+            Some(turns) => Arc::new(Semaphore::new((turns as usize / 2).max(1))),
+            None => Arc::clone(&self.retry_slots),
+        };
         let application =
             ApplicationClient::new(Arc::clone(&self.connect), application).map_err(|_invalid| {
                 Error::Application {
@@ -151,7 +156,7 @@ impl SubscriptionTask {
             metrics: self.metrics.clone(),
             board: self.board.clone(),
             push_slots: Arc::clone(&self.push_slots),
-            retry_slots: Arc::clone(&self.retry_slots),
+            retry_slots,
             push_budget: self.push_budget.clone(),
             checks: CheckSchedule::new(self.timing.check_gap),
             store_pacer: StorePacer::default(),

@@ -170,7 +170,7 @@ fn every_rule_has_a_rejected_sample() {
         .flat_map(load_samples)
         .filter_map(|sample| sample.header(RULE_ERROR_PREFIX).map(ToOwned::to_owned))
         .collect();
-    assert_eq!(rules.len(), 49);
+    assert_eq!(rules.len(), 51);
     assert_eq!(sampled, rules);
 }
 

@@ -88,13 +88,16 @@ pub struct SubscriptionRoute {
     /// Whether the handler is an endpoint for at-least-once delivery.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub at_least_once: bool,
+    /// Whether that endpoint gets many records in one request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub batch: bool,
     /// The path on which that endpoint is probed, or `None` for a [`ContainerProbe`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_path: Option<String>,
     /// The first stream that the subscription lists, which a probe names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_stream: Option<String>,
-    /// The limits of one push.
+    /// The limits of the pushes.
     #[serde(flatten)]
     pub limits: PushLimits,
 }
@@ -130,7 +133,7 @@ impl ContainerProbe {
     }
 }
 
-/// The limits that an application sets for one push. A push has at least one record regardless.
+/// The limits that an application sets for its pushes. A push has at least one record regardless.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PushLimits {
@@ -140,6 +143,9 @@ pub struct PushLimits {
     /// The maximum size of the encoded batches in bytes, or `None` for the protocol's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub push_bytes_max: Option<u32>,
+    /// The maximum number of open requests, or `None` for the pusher's own limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub concurrency_max: Option<u32>,
 }
 
 impl Bootstrap {
@@ -186,11 +192,13 @@ mod tests {
             port: 50051,
             http_path: Some("/push".into()),
             at_least_once: true,
+            batch: true,
             health_path: Some("/healthz".into()),
             first_stream: Some("shop/orders".into()),
             limits: PushLimits {
                 push_records_max: Some(1),
                 push_bytes_max: None,
+                concurrency_max: Some(2),
             },
         };
         let bootstrap = Bootstrap {

@@ -106,6 +106,20 @@ pub const PRODUCERS_PER_STREAM_MAX: usize = 1024;
 /// The number of appends remembered per producer, which also limits its unacknowledged appends.
 pub const PRODUCER_BATCHES_MAX: usize = 16;
 
+/// The same for a temporary producer. A Kafka producer has five batches in flight, and each can
+/// become several appends.
+pub const TEMPORARY_PRODUCER_BATCHES_MAX: usize = 80;
+
+/// Returns the number of appends that are remembered of the producer with this name.
+#[must_use]
+pub fn producer_batches_max(name: &str) -> usize {
+    if name.starts_with(TEMPORARY_PRODUCER_PREFIX) {
+        TEMPORARY_PRODUCER_BATCHES_MAX
+    } else {
+        PRODUCER_BATCHES_MAX
+    }
+}
+
 /// The number of removed producer names that a stream remembers, in order to refuse them. It covers
 /// all producers of a stream that is closed for good.
 pub const PRODUCER_TOMBSTONES_MAX: usize = PRODUCERS_PER_STREAM_MAX;
@@ -116,6 +130,10 @@ pub const PRODUCER_IDLE_MS: u64 = 24 * 60 * 60 * 1000;
 /// A producer whose name has this prefix is temporary: its name is used by one process only, so it
 /// is evicted sooner than the others and leaves no tombstone.
 pub const TEMPORARY_PRODUCER_PREFIX: &str = "pyramid.temporary/";
+
+/// A temporary producer's name can end with this character and a number, its generation. The
+/// producer then replaces one whose name differs only in a lower generation.
+pub const PRODUCER_GENERATION_SEPARATOR: char = '#';
 
 /// The running time after which an idle temporary producer may be evicted. By default, Kafka's Java
 /// client resends a batch for two minutes, and librdkafka for five.
@@ -142,7 +160,7 @@ pub const CURSOR_OTHERS_MAX: usize = SHARDS_MAX as usize;
 pub const CURSORS_PER_PAGE_MAX: usize = 128;
 
 /// The maximum number of records that a shard of an at-least-once subscription delivers before its
-/// position is stored. A crash repeats no more than these.
+/// position is stored, unless it posts batches. A crash repeats no more than these.
 pub const UNSTORED_RECORDS_MAX: u32 = 100;
 
 /// How long the positions of an at-least-once subscription are kept after it was deleted or has

@@ -183,6 +183,16 @@ impl Records {
         prost::encoding::message::encode(5, record, bytes);
     }
 
+    /// Validates one record that [`Records::encode_into`] has encoded.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first violation found, in which the record has the index 0.
+    pub fn check_one(mut bytes: &[u8]) -> Result<(), Error> {
+        let record = take_field(&mut bytes, RECORDS_TAG).ok_or(Error::Malformed { record: 0 })?;
+        check_record(record, 0)
+    }
+
     /// Encodes and validates one record per value, without a key or headers.
     ///
     /// # Errors

@@ -169,6 +169,7 @@ impl Accept for Arc<dyn Accept> {
 pub struct Connection<T> {
     io: BoxIo,
     attachment: T,
+    local_address: Option<SocketAddr>,
     limits: Option<ConnectionLimits>,
     close_trigger: CloseTrigger,
 }
@@ -199,6 +200,7 @@ impl<T> Connection<T> {
         Self {
             io,
             attachment,
+            local_address: None,
             limits: None,
             close_trigger: CloseTrigger::Never,
         }
@@ -276,6 +278,12 @@ impl AcceptedConnection {
     #[must_use]
     pub fn peer(&self) -> &Peer {
         &self.attachment
+    }
+
+    /// Returns the address at which the peer has reached a [`TcpAccept`].
+    #[must_use]
+    pub fn local_address(&self) -> Option<SocketAddr> {
+        self.local_address
     }
 }
 
@@ -504,12 +512,15 @@ impl Accept for TcpAccept {
         let (stream, address) = accepted.inspect_err(open_files::log_refused)?;
         self.configure(&stream)?;
         // A dual-stack listener reports IPv4 peers as IPv4-mapped IPv6 addresses.
-        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let canonical = |it: SocketAddr| SocketAddr::new(it.ip().to_canonical(), it.port());
         let peer = Peer {
-            address: address.to_string(),
+            address: canonical(address).to_string(),
             ..Peer::default()
         };
-        Ok(AcceptedConnection::new(Box::new(stream), peer))
+        Ok(Connection {
+            local_address: stream.local_addr().ok().map(canonical),
+            ..Connection::new(Box::new(stream), peer)
+        })
     }
 }
 
@@ -775,6 +786,7 @@ async fn next(
         Ok(Connection {
             io,
             attachment: peer,
+            local_address,
             close_trigger,
             ..
         }) => {
@@ -801,6 +813,7 @@ async fn next(
             Ok(Connection {
                 io,
                 attachment: peer,
+                local_address,
                 limits,
                 close_trigger,
             })

@@ -10,8 +10,8 @@ use pyramid_protocol::pb::stored::v1::{ChangeCursors, InitProducer, PutCursor, P
 
 use super::data::State;
 use super::size::{
-    ERASURE_RULE_BYTES, ERASURES_BYTES, ID_RANGE_BYTES, PRODUCER_BYTES, RECEIPT_BYTES,
-    REFERENCE_BYTES, STREAM_BYTES, cursor_bytes, permissions_bytes, subscription_bytes,
+    ERASURE_RULE_BYTES, ERASURES_BYTES, ID_RANGE_BYTES, RECEIPT_BYTES, REFERENCE_BYTES,
+    STREAM_BYTES, cursor_bytes, permissions_bytes, producer_bytes, subscription_bytes,
 };
 use super::stream::Stream;
 use super::tenant::{Ledger, Tenant};
@@ -135,7 +135,7 @@ impl State {
                 .existing_stream(init.stream_id)
                 .is_ok_and(|stream| adds_producer(stream, init))
         {
-            PRODUCER_BYTES
+            producer_bytes(&init.name)
         } else if let Command::Erase(erase) = command
             && let Ok(stream) = self.existing_stream(erase.stream_id)
         {
@@ -170,6 +170,10 @@ fn adds_producer(stream: &Stream, init: &InitProducer) -> bool {
     init.resume_id.is_none()
         && (init.allow_restart || !stream.producers.was_removed(&init.identity, &init.name))
         && !stream.producers.is_pool_full(&init.name)
+        && stream
+            .producers
+            .other_generation(&init.identity, &init.name)
+            .is_none()
         && !producers.any(|(_, known)| known.identity == init.identity && known.name == init.name)
 }
 
@@ -185,6 +189,7 @@ mod tests {
     use crate::fixture::{
         ORDERS, TestLog, commit, create, delete, init_producer, key_stored, object, seal, trim,
     };
+    use crate::size::PRODUCER_BYTES;
     use crate::size::{POSITION_BYTES, SKIP_BYTES, STRING_BYTES, SUBSCRIPTION_BYTES};
 
     fn to_strings(texts: &[&str]) -> Vec<String> {
@@ -243,6 +248,7 @@ mod tests {
         subscription.parking = Some(Parking {
             stream: "p".into(),
             in_a_row_max: 1,
+            after_ms: 0,
         });
         command
     }

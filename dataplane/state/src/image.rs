@@ -13,7 +13,7 @@ use bytes::Bytes;
 use prost::Message;
 use prost::encoding::message;
 use pyramid_protocol::limits::{
-    ID_MAX, PRODUCER_BATCHES_MAX, PRODUCER_TOMBSTONES_MAX, PRODUCERS_PER_STREAM_MAX,
+    ID_MAX, PRODUCER_TOMBSTONES_MAX, PRODUCERS_PER_STREAM_MAX, producer_batches_max,
 };
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::stored::{DecodeError, decode};
@@ -710,9 +710,10 @@ impl Producer {
     }
 
     fn from_image(image: stored::ProducerState) -> Result<Self> {
-        check(image.batches.len() <= PRODUCER_BATCHES_MAX, || {
-            "too many batches".into()
-        })?;
+        check(
+            image.batches.len() <= producer_batches_max(&image.name),
+            || "too many batches".into(),
+        )?;
         let mut sequence = image.batches.first().map(|batch| batch.first_sequence);
         for batch in &image.batches {
             check(sequence == Some(batch.first_sequence), || {

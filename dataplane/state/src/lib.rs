@@ -218,15 +218,17 @@ impl State {
             .map(|producer| stream.producers.check_duplicate(producer, op))
         {
             Some(DuplicateCheck::Recent(batch)) => {
-                return AppendOutcome::Duplicate(Some(AppendPosition {
+                return AppendOutcome::Duplicate(AppendPosition {
                     first: Offset::new(batch.first_offset),
                     next: Offset::new(batch.first_offset.saturating_add(batch.record_count.into())),
                     // The batch has survived every recovery, so its position is valid now.
                     epoch,
                     time_ms: batch.append_time_ms,
-                }));
+                });
             }
-            Some(DuplicateCheck::Expired) => return AppendOutcome::Duplicate(None),
+            Some(DuplicateCheck::TooOld { expected }) => {
+                return AppendOutcome::Refused(AppendRefusal::TooOld { expected });
+            }
             Some(DuplicateCheck::New) | None => {}
         }
         if self.drained_index.is_some() {

@@ -110,6 +110,11 @@ pub(super) struct ModelProducer {
 }
 
 impl ModelProducer {
+    /// Returns the number of appends that can be compared.
+    fn window(&self) -> usize {
+        if is_temporary(&self.owner.1) { 80 } else { 16 }
+    }
+
     fn is_idle(&self, running_ms: u64) -> bool {
         let idle_ms = running_ms - self.used_ms;
         idle_ms >= DAY_MS || (is_temporary(&self.owner.1) && idle_ms >= 15 * 60_000)
@@ -395,20 +400,22 @@ impl ModelStream {
         let by = op.producer?;
         let producer = self.producers.iter().find(|held| held.id == by.id())?;
         let written = self.written_by(producer);
-        let (forgotten, remembered) = written.split_at(written.len().saturating_sub(16));
+        let (forgotten, remembered) =
+            written.split_at(written.len().saturating_sub(producer.window()));
         for batch in remembered {
             let (_, instance_then, sequence) = batch.producer.unwrap();
             let is_same = batch.crc32c == op.records_crc32c;
             let may_resend = by.instance() == instance_then || by.instance() == producer.instance;
             let requested = (by.first_sequence(), u64::from(op.record_count));
             if may_resend && is_same && (sequence, batch.count) == requested {
-                return Some(AppendOutcome::Duplicate(Some(batch.append_position(epoch))));
+                return Some(AppendOutcome::Duplicate(batch.append_position(epoch)));
             }
         }
         let forgotten: u64 = forgotten.iter().map(|batch| batch.count).sum();
         let end = u128::from(by.first_sequence()) + u128::from(op.record_count);
         let long_ago = by.instance() == producer.instance && end <= u128::from(forgotten);
-        long_ago.then_some(AppendOutcome::Duplicate(None))
+        let expected = self.next_sequence(producer);
+        long_ago.then_some(AppendOutcome::Refused(AppendRefusal::TooOld { expected }))
     }
 
     fn refusal(&self, op: &Op, epoch: u64) -> Option<AppendRefusal> {
@@ -437,7 +444,11 @@ impl ModelStream {
                 std::cmp::Ordering::Greater => return Some(AppendRefusal::UnknownProducer),
                 std::cmp::Ordering::Equal if by.first_sequence() != expected => {
                     let requested = (by.first_sequence(), u64::from(op.record_count));
-                    let mut remembered = self.written_by(producer).into_iter().rev().take(16);
+                    let mut remembered = self
+                        .written_by(producer)
+                        .into_iter()
+                        .rev()
+                        .take(producer.window());
                     let is_used = remembered.any(|batch| {
                         batch
                             .producer
@@ -898,6 +909,20 @@ impl StateModel {
             return Err(ControlRefusal::IdUsed);
         }
         let in_pool = |it: &ModelProducer| is_temporary(&it.owner.1) == is_temporary(&init.name);
+        let generation = |name: &str| {
+            let number = name.strip_prefix("pyramid.temporary/p#")?;
+            number.parse::<u8>().ok()
+        };
+        let wanted = generation(&init.name);
+        let other = stream.producers.iter().position(|it| {
+            it.owner.0 == init.identity && wanted.is_some() && generation(&it.owner.1).is_some()
+        });
+        if let Some(place) = other {
+            if generation(&stream.producers[place].owner.1) > wanted {
+                return Err(ControlRefusal::ProducerReplaced);
+            }
+            stream.remove_producer(place);
+        }
         if stream.producers.iter().filter(|it| in_pool(it)).count() == 1024 {
             stream
                 .producers

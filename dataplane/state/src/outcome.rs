@@ -57,10 +57,9 @@ impl ApplyResult {
 pub enum AppendOutcome {
     /// This entry wrote the append.
     Appended(AppendPosition),
-    /// An earlier entry wrote the append. The position is `None` if its offsets are no longer
-    /// remembered.
-    Duplicate(Option<AppendPosition>),
-    /// The append was not written.
+    /// An earlier entry wrote the same records with the same sequence.
+    Duplicate(AppendPosition),
+    /// This entry did not write the append.
     Refused(AppendRefusal),
 }
 
@@ -93,6 +92,12 @@ pub enum AppendRefusal {
     /// The stream was deleted after admission. Maps to `STREAM_RECREATED` if its name is in use
     /// again, and otherwise to `NOT_FOUND`.
     NoStream,
+    /// The sequence was used too long ago to compare the records, so an earlier entry may or may not
+    /// have written them. Maps to `OUT_OF_ORDER` with the effect `UNKNOWN`.
+    TooOld {
+        /// The sequence that is expected next.
+        expected: u64,
+    },
     /// The stream was closed or reopened since the session's first append. Maps to
     /// `DROPPED`.
     StaleRevision {
@@ -437,6 +442,8 @@ pub enum ControlRefusal {
     },
     /// `InitProducer`: the producer that had this name or id was removed or lost.
     UnknownProducer,
+    /// `InitProducer`: a higher generation of this temporary name exists.
+    ProducerReplaced,
     /// `InitProducer`: the stream is at its producer limit, and none is idle enough to evict.
     TooManyProducers,
     /// `ChangeCursors`: the cursor does not exist, and the command has no value for it.

@@ -9,22 +9,25 @@
 //! start again at sequence 0 and write everything twice.
 //!
 //! Temporary producers get a new name with each process. They have a pool of their own and leave no
-//! tombstone, so they displace neither the other producers nor their tombstones.
+//! tombstone, so they displace neither the other producers nor their tombstones. The name of one
+//! can end with a generation, and only the highest generation of a name is kept.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use pyramid_protocol::checksum;
 use pyramid_protocol::epoch::{EPOCHS_PER_NUMBER, number};
 use pyramid_protocol::limits::{
-    PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX, PRODUCERS_PER_STREAM_MAX,
-    TEMPORARY_PRODUCER_IDLE_MS, TEMPORARY_PRODUCER_PREFIX,
+    PRODUCER_GENERATION_SEPARATOR, PRODUCER_IDLE_MS, PRODUCER_TOMBSTONES_MAX,
+    PRODUCERS_PER_STREAM_MAX, TEMPORARY_PRODUCER_IDLE_MS, TEMPORARY_PRODUCER_PREFIX,
+    producer_batches_max,
 };
 use pyramid_protocol::pb::stored::v1::ProducerBatch;
 use sha2::{Digest, Sha256};
 
 use super::outcome::{AppendRefusal, ControlRefusal, ProducerInstance};
-use super::size::{PRODUCER_BYTES, TOMBSTONE_BYTES};
+use super::size::{TOMBSTONE_BYTES, producer_bytes};
 use crate::entry::{self, Op};
 
 /// The maximum length of a producer identity in bytes, which is that of a SPIFFE URI.
@@ -60,6 +63,12 @@ pub(super) fn is_temporary(name: &str) -> bool {
     name.starts_with(TEMPORARY_PRODUCER_PREFIX)
 }
 
+/// Splits the name of a temporary producer before its generation, if it has one.
+fn split_generation(name: &str) -> Option<(&str, u64)> {
+    let (base, generation) = name.rsplit_once(PRODUCER_GENERATION_SEPARATOR)?;
+    is_temporary(name).then_some((base, generation.parse().ok()?))
+}
+
 /// The producers of one stream, by id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
@@ -85,7 +94,7 @@ pub struct Producer {
     pub written_crc32c: u32,
     /// The running time of its last init or append. Time without a leader does not count as idle.
     pub last_used_ms: u64,
-    /// The last [`PRODUCER_BATCHES_MAX`] batches, oldest first and contiguous up to
+    /// The last [`producer_batches_max`] batches, oldest first and contiguous up to
     /// `next_sequence`.
     pub batches: VecDeque<ProducerBatch>,
 }
@@ -106,8 +115,11 @@ impl Producer {
 pub(super) enum DuplicateCheck {
     /// The append was already written as this batch.
     Recent(ProducerBatch),
-    /// The append was already written, too long ago for its offsets to be remembered.
-    Expired,
+    /// The append lies before the remembered batches, so its records cannot be compared.
+    TooOld {
+        /// The producer's next sequence.
+        expected: u64,
+    },
     /// The append is not a known duplicate.
     New,
 }
@@ -144,7 +156,8 @@ impl Producers {
 
     /// Returns the estimated memory of the producers and tombstones, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.by_id.len() * PRODUCER_BYTES + self.tombstones.len() * TOMBSTONE_BYTES
+        let producers = self.by_id.values().map(|it| producer_bytes(&it.name));
+        producers.sum::<usize>() + self.tombstones.len() * TOMBSTONE_BYTES
     }
 
     /// Returns whether this name is among the recently removed ones.
@@ -176,7 +189,9 @@ impl Producers {
             .saturating_add(op.record_count.into());
         match producer.batches.front() {
             Some(oldest) if is_current_instance && end <= oldest.first_sequence => {
-                DuplicateCheck::Expired
+                DuplicateCheck::TooOld {
+                    expected: producer.next_sequence,
+                }
             }
             Some(_) | None => DuplicateCheck::New,
         }
@@ -217,9 +232,11 @@ impl Producers {
         let Some(producer) = self.by_id.get_mut(&id).map(Arc::make_mut) else {
             return;
         };
-        if producer.batches.len() == PRODUCER_BATCHES_MAX {
+        if producer.batches.len() == producer_batches_max(&producer.name) {
             producer.batches.pop_front();
         }
+        // Doubling the capacity would exceed the estimated memory.
+        producer.batches.reserve_exact(1);
         producer.next_sequence = batch
             .first_sequence
             .saturating_add(batch.record_count.into());
@@ -291,7 +308,12 @@ impl Producers {
         {
             return Err(ControlRefusal::IdUsed);
         }
-        if self.is_pool_full(request.name) {
+        if let Some((id, order)) = self.other_generation(request.identity, request.name) {
+            if order.is_ge() {
+                return Err(ControlRefusal::ProducerReplaced);
+            }
+            self.remove(id);
+        } else if self.is_pool_full(request.name) {
             let idlest = self
                 .longest_idle(request.name, running_ms)
                 .ok_or(ControlRefusal::TooManyProducers)?;
@@ -315,6 +337,17 @@ impl Producers {
             next_sequence: 0,
             known: false,
             written_crc32c: 0,
+        })
+    }
+
+    /// Returns the producer whose name differs from `name` at most in its generation, and how its
+    /// generation compares with that of `name`.
+    pub(super) fn other_generation(&self, identity: &str, name: &str) -> Option<(u64, Ordering)> {
+        let (base, generation) = split_generation(name)?;
+        self.iter().find_map(|(id, other)| {
+            let (other_base, other_generation) = split_generation(&other.name)?;
+            (other_base == base && other.identity == identity)
+                .then(|| (id, other_generation.cmp(&generation)))
         })
     }
 

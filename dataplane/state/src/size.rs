@@ -1,7 +1,9 @@
 //! Estimates the memory of the parts of State. The estimates depend only on the contents, so they
 //! are equal on all replicas.
 
-use pyramid_protocol::limits::{CURSOR_VALUE_BYTES_MAX, ERASURE_REASON_BYTES_MAX, SHARDS_MAX};
+use pyramid_protocol::limits::{
+    CURSOR_VALUE_BYTES_MAX, ERASURE_REASON_BYTES_MAX, SHARDS_MAX, TEMPORARY_PRODUCER_PREFIX,
+};
 use pyramid_protocol::pb::stored::v1::{StreamPermissions, Subscription};
 
 /// The memory of a stream with its names, keys and garbage ranges, without permissions, chunks and producers.
@@ -12,6 +14,9 @@ pub const REFERENCE_BYTES: usize = 300;
 
 /// The memory of a producer with a full deduplication history, so that appends never add to it.
 pub(super) const PRODUCER_BYTES: usize = 1_500;
+
+/// The same for a temporary producer, whose history is longer.
+pub(super) const TEMPORARY_PRODUCER_BYTES: usize = 4_000;
 
 /// The memory of the tombstone of a producer name, with the spare capacity of its list.
 pub(super) const TOMBSTONE_BYTES: usize = 16;
@@ -48,6 +53,14 @@ pub(super) const STRING_BYTES: usize = 48;
 
 /// The memory of a range of consecutive ids of deleted streams.
 pub(super) const ID_RANGE_BYTES: usize = 32;
+
+pub(super) fn producer_bytes(name: &str) -> usize {
+    if name.starts_with(TEMPORARY_PRODUCER_PREFIX) {
+        TEMPORARY_PRODUCER_BYTES
+    } else {
+        PRODUCER_BYTES
+    }
+}
 
 pub(super) fn cursor_bytes(name: &str) -> usize {
     CURSOR_BYTES + name.len()

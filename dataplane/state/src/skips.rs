@@ -49,6 +49,7 @@ pub fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String
     let Some(stored::Parking {
         stream,
         in_a_row_max,
+        after_ms,
     }) = parking
     else {
         return Ok(());
@@ -65,6 +66,9 @@ pub fn check_skips_and_parking(subscription: &Subscription) -> Result<(), String
         return Err(format!(
             "parking: max_in_a_row must be from 1 to {PARKED_IN_A_ROW_MAX}"
         ));
+    }
+    if *after_ms > 0 && !subscription.at_least_once {
+        return Err("only an at-least-once subscription can park a record after a time".to_owned());
     }
     Ok(())
 }
@@ -116,6 +120,7 @@ impl Stream {
                     at: Some(at),
                     to_offset: skip.to_offset.min(safe),
                     key: skip.key.clone(),
+                    park: skip.park,
                     ..Skip::default()
                 };
                 assigned.extend([at, stored::Position { epoch, ..at }].map(range_at));
@@ -353,6 +358,7 @@ mod tests {
             parking: Some(stored::Parking {
                 stream: "p".into(),
                 in_a_row_max: PARKED_IN_A_ROW_MAX,
+                after_ms: 0,
             }),
             ..Subscription::default()
         };
@@ -377,6 +383,10 @@ mod tests {
         refused(
             |it| it.skips[1].at = it.skips[0].at,
             "already a skip at position",
+        );
+        refused(
+            |it| it.parking.as_mut().unwrap().after_ms = 1,
+            "only an at-least-once",
         );
         refused(|it| it.skips[0].reason.push('r'), "at most 256 bytes");
         refused(|it| it.skips[0].stream.clear(), "must not be empty");

@@ -17,7 +17,7 @@ use super::erasures::Erasures;
 use super::extents::Extents;
 use super::id_ranges::IdRanges;
 use super::producers::Producers;
-use super::size::{LOSS_BYTES, PRODUCER_BYTES, STREAM_BYTES, permissions_bytes};
+use super::size::{LOSS_BYTES, STREAM_BYTES, permissions_bytes, producer_bytes};
 use super::tenant::{Ledger, Tenant};
 
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
@@ -127,7 +127,7 @@ impl Stream {
     fn tenant_bytes(&self) -> Ledger {
         let mut identities = Ledger::<&str>::default();
         for (_, producer) in self.producers.iter() {
-            identities.add(&producer.identity.as_str(), PRODUCER_BYTES);
+            identities.add(&producer.identity.as_str(), producer_bytes(&producer.name));
         }
         let mut tenants = Ledger::default();
         for (identity, bytes) in identities.iter() {

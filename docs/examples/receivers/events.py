@@ -8,8 +8,9 @@ app = Flask(__name__)
 @app.post("/orders")
 def order():
     event = from_http_event(HTTPMessage(dict(request.headers), request.get_data()))
-    print(event.get_id(), event.get_data()["item"], event.get_type(), event.get_source(),
-          event.get_extension("partitionkey"), flush=True)
+    # A tombstone has only a key.
+    item = event.get_data()["item"] if request.get_data() else "deleted"
+    print(event.get_id(), item, event.get_type(), event.get_source(), event.get_extension("partitionkey"), flush=True)
     return "", 204
 
 app.run("127.0.0.1", 8080)

@@ -13,7 +13,9 @@ import (
 
 func receive(event cloudevents.Event) cloudevents.Result {
 	var order struct{ Item string }
-	if err := event.DataAs(&order); err != nil {
+	if len(event.Data()) == 0 {
+		order.Item = "deleted" // A tombstone has only a key.
+	} else if err := event.DataAs(&order); err != nil {
 		return cloudevents.NewHTTPResult(http.StatusUnprocessableEntity, "invalid order: %v", err)
 	}
 	fmt.Println(event.ID(), order.Item, event.Type(), event.Source(), event.Extensions()["partitionkey"])

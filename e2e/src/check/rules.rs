@@ -66,12 +66,10 @@ fn check_acknowledged(append: &AppendGroup<'_>, log: &FinalLog, report: &mut Rep
             );
         }
     }
-    for (attempt, first, next, duplicate) in append.acknowledgements() {
+    for (attempt, first, next, _) in append.acknowledgements() {
         let (Some(first), Some(next)) = (first, next) else {
-            if !duplicate || first.is_some() || next.is_some() {
-                let detail = format!("operation {}: an offset is missing", attempt.op);
-                report.add_violation(Rule::Acknowledged, append.stream, detail);
-            }
+            let detail = format!("operation {}: an offset is missing", attempt.op);
+            report.add_violation(Rule::Acknowledged, append.stream, detail);
             continue;
         };
         if first.checked_add(append.len()) != Some(next) {

@@ -241,11 +241,8 @@ fn acknowledgement_of_wrong_length_is_detected() {
 }
 
 #[test]
-fn only_duplicates_may_omit_offsets() {
-    for (duplicate, violated) in [
-        (true, no_violations()),
-        (false, single_violation(Rule::Acknowledged)),
-    ] {
+fn acknowledgement_without_offsets_is_detected() {
+    for duplicate in [true, false] {
         let outcome = OperationResult::Appended {
             first: None,
             next: None,
@@ -254,17 +251,17 @@ fn only_duplicates_may_omit_offsets() {
         let history = HistoryBuilder::default().operation("producer", append(&[10]), outcome);
         assert_eq!(
             history.final_read(&[10]).violation_counts(),
-            violated,
+            single_violation(Rule::Acknowledged),
             "duplicate: {duplicate}"
         );
     }
 }
 
 #[test]
-fn lost_duplicate_without_offsets_is_detected() {
+fn lost_duplicate_is_detected() {
     let outcome = OperationResult::Appended {
-        first: None,
-        next: None,
+        first: Some(0),
+        next: Some(1),
         duplicate: true,
     };
     let history = HistoryBuilder::default().operation("producer", append(&[10]), outcome);

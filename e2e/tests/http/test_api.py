@@ -128,8 +128,8 @@ class Api(TestCase):
         self.pyramid("stream", "create", "bulk")
         body = b"".join(b"%d\n" % number for number in range(4097))
         self.assertEqual(post(body).json()["record_count"], 4097)
-        self.assert_problem(post(body + b"tea"), 400, "INVALID", effect="UNKNOWN", record_count=4096)
-        self.assertEqual([int(it["value"]) for it in self.records("bulk")], [*range(4097), *range(4096)])
+        self.assert_problem(post(body + b"tea"), 400, "INVALID", effect="UNKNOWN", record_count=4097, next_line=4098)
+        self.assertEqual([int(it["value"]) for it in self.records("bulk")], [*range(4097)] * 2)
 
     def check_producers(self):
         init = "/streams/orders/producers/shop"

@@ -1,5 +1,6 @@
 """Delivers at least once to the example receivers, which know nothing of Pyramid."""
 
+import json
 import sys
 
 from harness import ROOT, TestCase
@@ -40,7 +41,12 @@ class Receivers(TestCase):
         assert_received(events)
 
         self.pyramid("sub", "replay", "dev-orders", "--from=1", "--yes")
-        assert_received(events + events[1:] + [self.append("mint")])
+        events += events[1:] + [self.append("mint")]
+        assert_received(events)
+
+        self.api.post(RECORDS, headers={"Pyramid-Key": "ada", "Pyramid-Header-kafka-tombstone": ""}).raise_for_status()
+        self.wait_applied("orders")
+        self.assertRegex(output.read_text(), r"-4 deleted .*ada\n$")
 
     def test_flask_route(self):
         self.check(sys.executable, RECEIVERS / "webhook.py", fields=2)
@@ -52,3 +58,28 @@ class Receivers(TestCase):
         self.check(ROOT / ".tools/receiver-go")
         self.api.post(RECORDS, json={"item": 7}).raise_for_status()
         self.until("422 halts", lambda: "HALTED_REJECTED" in self.run_command("pyramid", "sub", "status", "--output=json").stdout)
+
+    def test_parked_records_are_delivered_later_with_their_ids(self):
+        """The guide's route fails with 500 on an order without an item."""
+        output = self.directory / "received"
+        self.start(sys.executable, RECEIVERS / "webhook.py", stdout=self.enterContext(output.open("w")))
+        dev = self.start_dev(*SUBSCRIBE, "--park-to=parked", "--park-after=1s")
+        self.api.post(RECORDS, json={}).raise_for_status()
+        tea = self.append("tea")
+        self.wait_applied("orders")
+        self.pyramid("sub", "pause", "dev-orders")
+        status = ["sub", "status", "dev-orders", "--output=json"]
+        self.until("the pusher pauses", lambda: json.loads(self.pyramid(*status))["streams"][0]["state"] == "PAUSED")
+        mint = self.append("mint")
+        self.pyramid("sub", "skip", "dev-orders", "--stream=orders", "--offset=2", "--park", "--reason=later", "--yes")
+        self.pyramid("sub", "resume", "dev-orders")
+        self.wait_applied("orders")
+        self.assertEqual([it["value"] for it in self.records("parked")], ["{}", '{"item":"mint"}'])
+
+        dev.terminate()
+        dev.wait()
+        self.start_dev("--subscribe", "parked=http://127.0.0.1:8080/orders", "--at-least-once")
+        self.pyramid("sub", "skip", "dev-parked", "--stream=parked", "--offset=0", "--reason=no item", "--yes")
+        self.wait_applied("parked")
+        lines = [line.split() for line in output.read_text().splitlines() if not line.startswith(" * ")]
+        self.assertEqual(lines, [tea[:2], mint[:2]])

@@ -1,4 +1,4 @@
-"""Five Kafka clients behind one interface. Each keeps its defaults, except for the given options.
+"""Six Kafka clients behind one interface. Each keeps its defaults, except for the given options.
 
 A program in `drivers` reads one JSON command per line, with `name`, `address` and mostly `topic`.
 It answers with `offsets` or `error`. Bytes are in Base64.
@@ -10,6 +10,7 @@ It answers with `offsets` or `error`. Bytes are in Base64.
     subscribe, assign  waits for one message, with or without a group
     transact           starts a transactional producer
     create, delete     creates or deletes the topic
+    versions           checks every version of every call (only franz-go)
 """
 
 import json
@@ -129,7 +130,8 @@ def selected_clients(log):
     clients = {it.name: it for it in [
         Driver("java", log, *JAVA, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{os.environ['KAFKA']}/*", DRIVERS / "Driver.java"),
         Driver("librdkafka", log, sys.executable, DRIVERS / "driver.py"),
-        Driver("franz-go", log, os.environ["FRANZ_GO"]),
+        Driver("franz-go", log, os.environ["GO_DRIVER"], "franz-go"),
+        Driver("sarama", log, os.environ["GO_DRIVER"], "sarama"),
         Driver("kafkajs", log, "node", DRIVERS / "driver.js"),
         Kcat(),
     ]}

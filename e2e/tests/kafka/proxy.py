@@ -1,5 +1,6 @@
 """A proxy that shows what a Kafka client really sends, and injects a fault at a chosen batch."""
 
+import re
 import socket
 import struct
 from contextlib import suppress
@@ -22,21 +23,33 @@ class Batch(NamedTuple):
 
 
 def first_batch(request):
-    """Parses a Produce request of version 3 to 8, with its length."""
+    """Parses a Produce request of version 3 to 9, with its length."""
     data = BytesIO(request)
 
     def read(layout):
         return struct.unpack(f">{layout}", data.read(struct.calcsize(f">{layout}")))
 
-    def skip_string():
-        data.read(max(0, *read("h")))
+    def length(layout):
+        if not is_flexible:
+            return max(0, *read(layout))
+        value = shift = 0
+        while (byte := read("B")[0]) & 0x80:
+            value |= (byte & 0x7F) << shift
+            shift += 7
+        return max(0, (value | byte << shift) - 1)
 
-    read("12x")
-    skip_string()  # client_id
-    skip_string()  # transactional_id
-    [acks] = read("h8x")
-    skip_string()  # topic
-    magic, attributes, *producer_and_count = read("28xb4xh20xqhii")
+    is_flexible = read("6xh4x")[0] >= 9
+    data.read(max(0, *read("h")))  # client_id
+    if is_flexible:
+        assert read("B") == (0,), "the header has tagged fields"
+    data.read(length("h"))  # transactional_id
+    [acks] = read("h4x")
+    length("i")  # topics
+    data.read(length("h"))  # name
+    length("i")  # partitions
+    read("4x")  # index
+    length("i")  # records
+    magic, attributes, *producer_and_count = read("16xb4xh20xqhii")
     assert magic == 2, f"record format {magic}"
     return Batch(acks, COMPRESSIONS[attributes & 7], *producer_and_count)
 
@@ -61,6 +74,8 @@ class Proxy:
         # Each function is called once: that of "request" before the next batch is forwarded, and that
         # of "response" in place of the next acknowledgement, whose connection then closes.
         self.faults = {}
+        # If set, this replaces the offset of each acknowledged batch.
+        self.offset = None
         Thread(target=self.accept, daemon=True).start()
 
     def close(self):
@@ -91,6 +106,9 @@ class Proxy:
             if frame[4:8] in produce_ids and (fault := self.faults.pop("response", None)):
                 fault()
                 return None
+            if frame[4:8] in produce_ids and self.offset is not None:
+                # Two fields of -1 follow the offset.
+                frame = re.sub(rb"(?s).{8}(?=\xff{16})", lambda _: self.offset.to_bytes(8, signed=True), frame, count=1)
             # Clients connect to the advertised address.
             return frame.replace(HOST.encode() + self.server_port.to_bytes(4), HOST.encode() + self.port.to_bytes(4))
 

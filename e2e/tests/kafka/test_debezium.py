@@ -7,6 +7,7 @@ import shutil
 import signal
 import sys
 from glob import glob
+from urllib.parse import unquote
 
 import psycopg
 
@@ -14,6 +15,7 @@ from clients import JAVA
 from harness import RECIPES, ROOT, TestCase
 
 GUIDE = ROOT / "docs/guides/copy-tables-with-debezium.md"
+SOURCE, MANIFESTS, DEV, TARGET, _, WORKER, CONNECTOR, CONNECT, UNWRAP = re.findall(r"(?s)```\w+\n(.*?)```", GUIDE.read_text())
 SERVER = "postgresql://postgres@127.0.0.1"
 STREAM = "shop.public.order-items"
 # PostgreSQL refuses to run as root.
@@ -42,11 +44,11 @@ class Debezium(TestCase):
             db.execute(f"CREATE DATABASE {name}")
         return self.enterContext(psycopg.connect(f"{SERVER}/{name}", autocommit=True))
 
-    def start_connect(self, command):
+    def start_connect(self):
         """Does what connect-standalone.sh does, which Maven lacks."""
         libraries = [f"{os.environ['KAFKA_TOOLS']}/*", *glob(f"{os.environ['KAFKA']}/slf4j-simple-*")]
         return self.start(*JAVA, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", ":".join(libraries),
-                          "org.apache.kafka.connect.cli.ConnectStandalone", *shlex.split(command)[1:])
+                          "org.apache.kafka.connect.cli.ConnectStandalone", *shlex.split(CONNECT)[1:])
 
     def wait_equal(self):
         rows = self.shop.execute(ROWS).fetchall()
@@ -60,22 +62,45 @@ class Debezium(TestCase):
             INSERT INTO order_items VALUES (0, {line}, 'inserted again', 7);
             UPDATE order_items SET line = line + 10 WHERE line = {line} AND order_id % 3 = 1""")
 
-    def test_copy_with_four_shards_stays_equal(self):
-        source, manifests, dev, target, _, worker, connector, connect = re.findall(r"(?s)```\w+\n(.*?)```", GUIDE.read_text())
-        for name, text in {"copy.yaml": manifests, "worker.properties": worker, "shop.properties": connector}.items():
+    def prepare(self, connector):
+        for name, text in {"copy.yaml": MANIFESTS, "worker.properties": WORKER, "shop.properties": connector}.items():
             (self.directory / name).write_text(text)
         shutil.copytree(os.environ["DEBEZIUM"], self.directory / "plugins/debezium")
         self.start_postgresql()
         self.shop = self.create_database("shop")
-        self.shop.execute(source)
+        self.shop.execute(SOURCE)
+
+    def test_deletions_reach_the_example_endpoint(self):
+        output = self.directory / "received"
+
+        def received():
+            """Returns the printed lines without their ids and repeats. Flask prints a banner."""
+            lines = dict.fromkeys(line for line in output.read_text().split("\n")[:-1] if not line.startswith(" * "))
+            return [unquote(line.partition(" ")[2]) for line in lines]
+
+        self.prepare(CONNECTOR + UNWRAP)
+        self.shop.execute("ALTER TABLE order_items RENAME product TO item; INSERT INTO order_items VALUES (1, 1, 'tea', 1)")
+        self.start(sys.executable, ROOT / "docs/examples/receivers/webhook.py", stdout=self.enterContext(output.open("w")))
+        self.start_dev("--kafka", "--at-least-once", f"--subscribe={STREAM}=http://127.0.0.1:8080/orders")
+        self.start_connect()
+        self.until("the snapshot has arrived", received)
+        self.shop.execute("""
+            UPDATE order_items SET item = 'cocoa';
+            DELETE FROM order_items;
+            INSERT INTO order_items VALUES (2, 1, 'honey', 1)""")
+        self.until("the row after the deletion has arrived", lambda: "honey" in received())
+        self.assertEqual(received(), ["tea", "cocoa", 'deleted {"order_id":1,"line":1}', "honey"])
+
+    def test_copy_with_four_shards_stays_equal(self):
+        self.prepare(CONNECTOR)
         self.shop.execute(INSERT.format(0, 199))
         self.shop.execute(LARGE_VALUE)
         self.copy = self.create_database("reports")
         self.reset_database(self.copy)
-        self.copy.execute(target)
+        self.copy.execute(TARGET)
         self.start(sys.executable, RECIPES / "debezium_copy.py", env=os.environ | {"DATABASE_URL": f"{SERVER}/reports"})
-        self.start_dev(*shlex.split(dev)[2:])
-        process = self.start_connect(connect)
+        self.start_dev(*shlex.split(DEV)[2:])
+        process = self.start_connect()
         self.wait_equal()
         self.change_rows(line=0)
         self.wait_equal()
@@ -89,7 +114,7 @@ class Debezium(TestCase):
         process.wait()
         self.change_rows(line=2)
         self.shop.execute(INSERT.format(200, 219))
-        self.start_connect(connect)
+        self.start_connect()
         self.wait_equal()
         self.wait_applied(STREAM)
         self.assertEqual(self.copy.execute(ROWS).fetchall(), self.shop.execute(ROWS).fetchall())

@@ -1,4 +1,4 @@
-"""Runs five real clients against the port for Kafka producers. `make kafka-test` starts it in a private network."""
+"""Runs six real clients against the port for Kafka producers. `make kafka-test` starts it in a private network."""
 
 import json
 import os
@@ -29,6 +29,8 @@ PORT = 9094
 ADDRESS = f"127.0.0.1:{PORT}"
 GUIDE = "produce-with-kafka-clients"
 APPEND_RECORDS_MAX = 4096
+UNKNOWN_OFFSET = -(2**31)
+UNSTORABLE = Message(headers=(("name", b"value"),) * 256)
 NULL_HEADER = Message(headers=(("null", None),))
 UNNAMED_HEADER = Message(headers=(("", b"value"),))
 # These clients refuse a message themselves.
@@ -82,6 +84,18 @@ def for_each_client(test):
                 test(self, client)
 
     return run
+
+
+def for_client(name):
+    """Runs a test with one client, unless CLIENTS omits it."""
+
+    def decorate(test):
+        def run(self):
+            test(self, next((it for it in clients if it.name == name), None) or self.skipTest(f"needs {name}"))
+
+        return run
+
+    return decorate
 
 
 class TestCase(harness.TestCase):
@@ -160,7 +174,8 @@ class Settings(TestCase):
         _, batches = self.send(client, numbered(10))
         is_idempotent = client.name in ["java", "franz-go"]
         compression = "snappy" if client.name == "franz-go" else "none"
-        self.assertEqual({(it.acks, it.compression, it.producer_id >= 0) for it in batches}, {(-1, compression, is_idempotent)})
+        acks = 1 if client.name == "sarama" else -1
+        self.assertEqual({(it.acks, it.compression, it.producer_id >= 0) for it in batches}, {(acks, compression, is_idempotent)})
 
     @for_each_client
     def test_each_compression_is_sent_and_decoded(self, client):
@@ -192,6 +207,38 @@ class Settings(TestCase):
         self.assertGreater(max(it.records for it in batches), APPEND_RECORDS_MAX)
         self.assert_same(offsets, range(len(messages)))
         self.assert_stored(client.name, messages)
+
+    @for_each_client
+    def test_unknown_offset_stays_negative(self, client):
+        proxy = self.proxy()
+        proxy.offset = UNKNOWN_OFFSET
+        with producing(client, proxy.address, large=True):
+            offsets = client.send(client.name, [Message()] * 10_000)
+        self.assert_same([it < 0 for it in offsets], [True] * 10_000)
+
+
+class Protocol(TestCase):
+    dev_flags = ["--expose", f"--kafka=0.0.0.0:{PORT}"]
+
+    @for_client("franz-go")
+    def test_every_version_of_every_call_is_well_formed(self, client):
+        client.call("versions", ADDRESS, topic=client.name)
+
+    @for_client("kcat")
+    def test_client_is_sent_to_the_address_that_it_has_reached(self, client):
+        for address in [ADDRESS, f"127.0.0.2:{PORT}"]:
+            self.assertIn(f"broker 0 at {address}", self.run_command("kcat", "-L", "-b", address).stdout)
+
+    @for_client("sarama")
+    def test_epochs_of_a_producer_share_one_place(self, client):
+        proxy = self.proxy()
+        with producing(client, proxy.address, idempotent=True):
+            for _ in range(3):
+                self.assertRaises(ClientError, client.send, client.name, [UNSTORABLE])
+            self.assertEqual(client.send(client.name, numbered(1)), [0])
+        self.assertEqual([it.epoch for it in proxy.batches], [0, 1, 2, 3])
+        info = self.run_command("pyramid", "stream", "info", client.name, "--output=json").stdout
+        self.assertEqual(json.loads(info)["producer_count"], 1)
 
 
 class Refusals(TestCase):
@@ -228,7 +275,7 @@ class Refusals(TestCase):
     def test_unstorable_record_fails_and_is_logged(self, client):
         with producing(client):
             with self.assertRaisesRegex(ClientError, "(?i)valid"):
-                client.send(client.name, [Message(headers=(("name", b"value"),) * 256)])
+                client.send(client.name, [UNSTORABLE])
             client.send(client.name, numbered(1))
         self.wait_logged("refused a Kafka request", client.name, "headers")
         self.assert_stored(client.name, numbered(1))
@@ -333,7 +380,9 @@ class Recovery(TestCase):
                 self.wait_logged("refused a Kafka request", client.name, "a recovery")
 
     def test_loss_of_the_last_records(self):
-        self.assert_reactions(numbered(3), {"librdkafka": "(?i)fatal|out of order", "kafkajs": "out of order"}, {})
+        errors = {"librdkafka": "(?i)fatal|out of order", "kafkajs": "out of order", "sarama": "out of order"}
+        self.assert_reactions(numbered(3), errors, {})
 
     def test_loss_of_the_whole_producer(self):
-        self.assert_reactions([], {"franz-go": "UNKNOWN_PRODUCER_ID", "kafkajs": "producer metadata"}, {"stop_on_loss": True})
+        errors = {"franz-go": "UNKNOWN_PRODUCER_ID", "kafkajs": "producer metadata", "sarama": "producer metadata"}
+        self.assert_reactions([], errors, {"stop_on_loss": True})

@@ -350,7 +350,7 @@ fn shards_apply_each_key_once_and_in_order() {
     );
 }
 
-/// Odd seeds have three replicas.
+/// Odd seeds have three replicas, and two of every four have batches.
 #[test]
 fn endpoint_gets_every_record_in_order_per_key() {
     let search = SeedSearch::new(2);

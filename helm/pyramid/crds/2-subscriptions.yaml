@@ -98,6 +98,12 @@ spec:
                       loses acknowledged appends that were not archived, unless an outbox, a relay or an
                       import resends them.
                     type: boolean
+                  batch:
+                    description: >-
+                      With AtLeastOnce, posts many records in one request, as JSON lines. A request
+                      has the records that are there, and never waits for more. A crash can repeat one
+                      request per shard.
+                    type: boolean
                   guarantee:
                     default: ExactlyOnce
                     description: >-
@@ -112,6 +118,15 @@ spec:
                     x-kubernetes-validations:
                     - message: delivery.guarantee is immutable
                       rule: self == oldSelf
+                  maxConcurrency:
+                    description: >-
+                      The maximum number of requests that this Subscription has open at one Pod,
+                      besides probes. Set it to the number of the application's workers. Waiting for a turn
+                      is no timeout. Defaults to 64.
+                    format: int32
+                    maximum: 64
+                    minimum: 1
+                    type: integer
                   maxPushBytes:
                     description: >-
                       The maximum size of the records in one push, in bytes, without the overhead of
@@ -125,7 +140,7 @@ spec:
                     description: >-
                       The maximum number of records in one push. A push over HTTP never has more than
                       4096. With AtLeastOnce, it is the number of records per shard that a crash can
-                      repeat, at most 100.
+                      repeat, which is at most 100 without delivery.batch.
                     format: int32
                     maximum: 1000000
                     minimum: 1
@@ -173,6 +188,16 @@ spec:
                   Copies a record that the application rejects to another Stream, and continues
                   after it. By default, a rejected record halts its Stream.
                 properties:
+                  afterSeconds:
+                    description: >-
+                      With AtLeastOnce, a record is also parked once the endpoint has failed on it
+                      for this many seconds. Timeouts, broken connections, a Retry-After and the statuses
+                      401, 403, 408, 429, 502, 503 and 504 never count. After maxInARow, the record is
+                      retried instead. By default, only the status 422 parks a record.
+                    format: int32
+                    maximum: 604800
+                    minimum: 1
+                    type: integer
                   maxInARow:
                     default: 10
                     description: >-
@@ -259,6 +284,9 @@ spec:
                       format: int64
                       minimum: 0
                       type: integer
+                    park:
+                      description: If true, each record is first copied to the Stream in onReject.parkTo.
+                      type: boolean
                     reason:
                       description: Why the record is skipped, in at most 256 bytes.
                       maxLength: 256
@@ -484,10 +512,10 @@ spec:
                     pattern: ^/[A-Za-z0-9/._~-]*$
                     type: string
                   path:
-                    description: The path of the HTTP handler. Defaults to /.
-                    maxLength: 128
+                    description: The path of the HTTP handler, which may have a query. Defaults to /.
+                    maxLength: 512
                     minLength: 1
-                    pattern: ^/[A-Za-z0-9/._~-]*$
+                    pattern: ^/[A-Za-z0-9/._~-]*([?][A-Za-z0-9/._~%&=+-]+)?$
                     type: string
                   port:
                     default: 50051
@@ -525,6 +553,14 @@ spec:
                 target.healthPath needs delivery.guarantee AtLeastOnce; other handlers are
                 probed with a push
               rule: "!has(self.target.healthPath) || self.delivery.guarantee == 'AtLeastOnce'"
+            - message: >-
+                onReject.afterSeconds needs delivery.guarantee AtLeastOnce; other handlers
+                reject records themselves
+              rule: "!has(self.onReject) || !has(self.onReject.afterSeconds) || self.delivery.guarantee == 'AtLeastOnce'"
+            - message: >-
+                delivery.batch needs delivery.guarantee AtLeastOnce; other handlers always get
+                batches
+              rule: "!has(self.delivery.batch) || !self.delivery.batch || self.delivery.guarantee == 'AtLeastOnce'"
             - message: >-
                 delivery.guarantee AtLeastOnce needs delivery.mode Exclusive and
                 target.protocol HTTP

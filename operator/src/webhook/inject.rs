@@ -232,7 +232,11 @@ fn patch(
     }
     add_sidecar(&mut patch, pod, pusher);
     add_variable(&mut patch, pod);
-    patch.append(&["spec", "volumes"], pod.has_volumes, container::volumes());
+    patch.append(
+        &["spec", "volumes"],
+        pod.has_volumes,
+        container::volumes(requested),
+    );
     let secrets: Vec<Value> = template
         .image_pull_secrets()
         .filter(|name| !pod.image_pull_secrets.contains(name))

@@ -45,7 +45,7 @@ pub(crate) struct BatchHeader {
 #[derive(Clone, Copy)]
 pub(crate) struct BatchProducer {
     pub(crate) id: u64,
-    pub(crate) epoch: i16,
+    pub(crate) epoch: u16,
     /// The sequence of the first record, modulo 2^31.
     pub(crate) sequence: u32,
 }
@@ -66,7 +66,7 @@ impl BatchHeader {
         let base_time_ms = rest.get_i64();
         let _max_time_ms = rest.get_i64();
         let producer_id = rest.get_i64();
-        let epoch = rest.get_i16();
+        let epoch = rest.get_u16();
         let sequence = rest.get_i32();
         let record_count = rest.get_u32();
         if !is_whole || magic != MAGIC || record_count == 0 {

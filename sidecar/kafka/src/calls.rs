@@ -1,17 +1,18 @@
 //! The calls that the port advertises, and the responses to all but `Produce`.
 //!
-//! The versions end before the encoding with tagged fields, which no supported client requires.
+//! The versions end with those of Kafka 2.8, the first release in which each of these calls has a
+//! version with tagged fields.
 
 use std::io;
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use bytes::BufMut as _;
 use tokio::time::Instant;
 
 use crate::failure::{ErrorCode, Failure};
 use crate::port::Port;
 use crate::topics::{LISTED_TOPICS_MAX, LOOKUP_TIMEOUT, list_topics, look_up};
-use crate::wire::{PutField as _, Request, STRING_BYTES_MAX};
+use crate::wire::{Request, Response};
 
 /// The id of the only broker, which is also the controller.
 const BROKER_ID: i32 = 0;
@@ -20,12 +21,8 @@ const PRODUCE_VERSION_MIN: i16 = 3;
 const API_VERSIONS_VERSION_MAX: i16 = 3;
 /// The value of `authorized_operations` that reports none.
 const OPERATIONS_OMITTED: i32 = i32::MIN;
-/// The offset of a batch whose records are not adjacent, or whose offsets are forgotten.
-pub(crate) const UNKNOWN_OFFSET: i64 = -1;
-/// librdkafka adds a record's index even to -1. From this value, every sum stays negative.
-const LIBRDKAFKA_UNKNOWN_OFFSET: i64 = -(1 << 31);
-/// librdkafka and its bindings have one of these in the name or version of their software.
-const LIBRDKAFKA_NAMES: [&str; 2] = ["rdkafka", "confluent-kafka-"];
+/// The id of a topic that has none. Clients then use its name.
+const NO_TOPIC_ID: [u8; 16] = [0; 16];
 
 const NO_CONSUMERS: &str = "consumers are not supported by Pyramid; use a Subscription";
 const NO_TOPIC_CHANGES: &str = "topics cannot be created or deleted in Pyramid; declare a Stream";
@@ -54,33 +51,37 @@ pub(crate) enum Api {
 
 /// librdkafka derives its format from this list, and silently falls back. It needs `Fetch` 4 for
 /// headers, `Produce` 0 for compression, `FindCoordinator` 0 for lz4, and `Fetch` 10 for zstd.
-const ADVERTISED: [(Api, RangeInclusive<i16>); 14] = [
-    (Api::Produce, 0..=8),
-    (Api::Fetch, 4..=10),
-    (Api::ListOffsets, 1..=3),
-    (Api::Metadata, 0..=8),
-    (Api::FindCoordinator, 0..=2),
-    (Api::Versions, 0..=API_VERSIONS_VERSION_MAX),
-    (Api::CreateTopics, 0..=4),
-    (Api::DeleteTopics, 0..=3),
-    (Api::DeleteRecords, 0..=1),
-    (Api::InitProducerId, 0..=1),
-    (Api::DescribeConfigs, 0..=2),
-    (Api::AlterConfigs, 0..=1),
-    (Api::CreatePartitions, 0..=1),
-    (Api::IncrementalAlterConfigs, 0..=0),
+///
+/// Each call has its versions, and the first of them that is flexible.
+const ADVERTISED: [(Api, RangeInclusive<i16>, i16); 14] = [
+    (Api::Produce, 0..=9, 9),
+    (Api::Fetch, 4..=12, 12),
+    (Api::ListOffsets, 1..=6, 6),
+    (Api::Metadata, 0..=11, 9),
+    (Api::FindCoordinator, 0..=3, 3),
+    (Api::Versions, 0..=API_VERSIONS_VERSION_MAX, 3),
+    (Api::CreateTopics, 0..=7, 5),
+    (Api::DeleteTopics, 0..=6, 4),
+    (Api::DeleteRecords, 0..=2, 2),
+    (Api::InitProducerId, 0..=4, 2),
+    (Api::DescribeConfigs, 0..=4, 4),
+    (Api::AlterConfigs, 0..=2, 2),
+    (Api::CreatePartitions, 0..=3, 2),
+    (Api::IncrementalAlterConfigs, 0..=1, 1),
 ];
 
 impl Api {
-    /// Fails for a call whose response the port cannot encode.
-    pub(crate) fn parse(key: i16, version: i16) -> io::Result<Self> {
-        match ADVERTISED.into_iter().find(|(api, _)| *api as i16 == key) {
-            Some((Self::Produce, _)) if version < PRODUCE_VERSION_MIN => Err(io::Error::other(
+    /// Returns the call, and whether its version is flexible. Fails for a call whose response the
+    /// port cannot encode.
+    pub(crate) fn parse(key: i16, version: i16) -> io::Result<(Self, bool)> {
+        match ADVERTISED.into_iter().find(|(api, ..)| *api as i16 == key) {
+            Some((Self::Produce, ..)) if version < PRODUCE_VERSION_MIN => Err(io::Error::other(
                 "the client uses a message format from before Kafka 0.11; configure a newer version",
             )),
-            Some((api, versions)) if versions.contains(&version) || api == Self::Versions => {
-                Ok(api)
+            Some((api, versions, flexible_from)) if versions.contains(&version) => {
+                Ok((api, version >= flexible_from))
             }
+            Some((Self::Versions, ..)) => Ok((Self::Versions, false)),
             Some(_) | None => Err(io::Error::other(format!(
                 "version {version} of the call with key {key} is not supported; the port serves \
                  only producers that negotiate their versions, without SASL"
@@ -94,22 +95,10 @@ pub(crate) struct Call<'a> {
     pub(crate) port: &'a Port,
     pub(crate) version: i16,
     pub(crate) request: Request<'a>,
-    pub(crate) response: Vec<u8>,
+    pub(crate) response: Response,
 }
 
 impl Call<'_> {
-    /// Reads the client's software from `ApiVersions`, and returns the offset of a batch from which
-    /// that software derives no false offsets.
-    pub(crate) async fn read_unknown_offset(&mut self) -> io::Result<i64> {
-        let mut software = vec![0; self.request.remaining_bytes().min(STRING_BYTES_MAX)];
-        self.request.fill(&mut software).await?;
-        let software = String::from_utf8_lossy(&software);
-        if LIBRDKAFKA_NAMES.iter().any(|it| software.contains(it)) {
-            return Ok(LIBRDKAFKA_UNKNOWN_OFFSET);
-        }
-        Ok(UNKNOWN_OFFSET)
-    }
-
     /// A client that is too new gets the list in version 0, and asks again.
     pub(crate) fn api_versions(&mut self) {
         let out = &mut self.response;
@@ -120,47 +109,42 @@ impl Call<'_> {
             out.put_i16(ErrorCode::UnsupportedVersion as i16);
             version = 0;
         }
-        let mut tagged_fields: &[u8] = &[];
-        if version >= 3 {
-            tagged_fields = &[0];
-            prost::encoding::encode_varint(ADVERTISED.len() as u64 + 1, out);
-        } else {
-            out.put_length(ADVERTISED.len());
-        }
-        for (api, versions) in ADVERTISED {
+        out.put_length(ADVERTISED.len());
+        for (api, versions, _) in ADVERTISED {
             out.put_i16(api as i16);
             out.put_i16(*versions.start());
             out.put_i16(*versions.end());
-            out.put_slice(tagged_fields);
+            out.put_tags();
         }
         if version >= 1 {
             out.put_throttle_time();
         }
-        out.put_slice(tagged_fields);
     }
 
-    pub(crate) async fn metadata(&mut self) -> io::Result<()> {
+    /// Clients send their next requests to `broker`.
+    pub(crate) async fn metadata(&mut self, broker: SocketAddr) -> io::Result<()> {
         let out = &mut self.response;
         if self.version >= 3 {
             out.put_throttle_time();
         }
         out.put_length(1);
         out.put_i32(BROKER_ID);
-        out.put_string(&self.port.address.ip().to_string());
-        out.put_i32(self.port.address.port().into());
+        out.put_string(&broker.ip().to_string());
+        out.put_i32(broker.port().into());
         if self.version >= 1 {
             out.put_null_string(); // rack
+            out.put_tags();
             if self.version >= 2 {
                 out.put_string("pyramid"); // cluster_id
             }
             out.put_i32(BROKER_ID); // controller_id
         }
-        match usize::try_from(self.request.i32().await?) {
+        match self.request.nullable_length().await? {
             // Version 0 has no null, and asks for all topics with an empty array.
-            Ok(count) if count > 0 || self.version >= 1 => self.put_named_topics(count).await?,
-            Ok(_) | Err(_) => self.put_all_topics().await?,
+            Some(count) if count > 0 || self.version >= 1 => self.put_named_topics(count).await?,
+            Some(_) | None => self.put_all_topics().await?,
         }
-        if self.version >= 8 {
+        if (8..=10).contains(&self.version) {
             self.response.put_i32(OPERATIONS_OMITTED);
         }
         Ok(())
@@ -171,7 +155,11 @@ impl Call<'_> {
         self.response.put_length(count);
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
         for _ in 0..count {
+            if self.version >= 10 {
+                self.request.skip(NO_TOPIC_ID.len()).await?;
+            }
             let topic = self.request.name().await?;
+            self.request.skip_tags().await?;
             let mut failure = look_up(self.port, &topic, deadline).await.err();
             if let Some(failure) = &mut failure {
                 if failure.is_transient() {
@@ -194,7 +182,8 @@ impl Call<'_> {
         Ok(())
     }
 
-    /// The id is only a random number. A stream learns of it with its first batch.
+    /// The id is only a random number. A stream learns of it with its first batch. As in Kafka, a
+    /// producer without transactions gets a new id even if it names its last one.
     pub(crate) async fn init_producer_id(&mut self) -> io::Result<()> {
         let failure = (self.request.skip_string().await? > 0).then(Failure::transaction);
         let out = &mut self.response;
@@ -205,7 +194,7 @@ impl Call<'_> {
             out.put_i64(-1);
             out.put_i16(-1);
         } else {
-            out.put_u64(self.port.entropy.u64() >> 1);
+            out.put_i64((self.port.entropy.u64() >> 1).cast_signed());
             out.put_i16(0); // producer_epoch
         }
         Ok(())
@@ -232,6 +221,7 @@ impl Call<'_> {
             out.put_i8(resource_type);
             out.put_string(&name);
             out.put_length(0);
+            self.request.end_element(out).await?;
         }
         Ok(())
     }
@@ -268,7 +258,10 @@ impl Call<'_> {
             self.response.put_throttle_time();
         }
         // A partition has a timestamp in the request, and also an offset in the response.
-        self.refuse_partitions(8, &[0xff; 16]).await
+        let leader_epoch_bytes = if self.version >= 4 { 4 } else { 0 };
+        let fields = vec![0xff; 16 + leader_epoch_bytes];
+        self.refuse_partitions(8 + leader_epoch_bytes, &fields)
+            .await
     }
 
     pub(crate) async fn refuse_fetch(&mut self) -> io::Result<()> {
@@ -281,12 +274,19 @@ impl Call<'_> {
         }
         let log_start_bytes = if self.version >= 5 { 8 } else { 0 };
         let leader_epoch_bytes = if self.version >= 9 { 4 } else { 0 };
-        // All offsets are -1.
-        let mut fields = vec![0xff_u8; 16 + log_start_bytes];
+        let last_epoch_bytes = if self.version >= 12 { 4 } else { 0 };
+        let mut fields = Response {
+            // All offsets are -1.
+            bytes: vec![0xff; 16 + log_start_bytes],
+            is_flexible: self.response.is_flexible,
+        };
         fields.put_length(0); // aborted_transactions
+        if self.version >= 11 {
+            fields.put_i32(-1); // preferred_read_replica
+        }
         fields.put_length(0); // records
-        self.refuse_partitions(12 + log_start_bytes + leader_epoch_bytes, &fields)
-            .await
+        let skipped_bytes = 12 + log_start_bytes + leader_epoch_bytes + last_epoch_bytes;
+        self.refuse_partitions(skipped_bytes, &fields.bytes).await
     }
 
     /// Refuses a consumer without a group. Each partition has `skipped_bytes` after its index in the
@@ -303,7 +303,9 @@ impl Call<'_> {
                 self.request.skip(skipped_bytes).await?;
                 out.put_error_code(Some(&failure));
                 out.put_slice(fields);
+                self.request.end_element(out).await?;
             }
+            self.request.end_element(out).await?;
         }
         Ok(())
     }
@@ -322,10 +324,12 @@ impl Call<'_> {
                 self.request.skip(4).await?; // partition_index
                 let broker_count = self.request.array().await?;
                 self.request.skip(4 * broker_count).await?;
+                self.request.skip_tags().await?;
             }
             for _config in 0..self.request.array().await? {
                 self.request.skip_string().await?;
                 self.request.skip_string().await?;
+                self.request.skip_tags().await?;
             }
             let failure = match look_up(self.port, &topic, deadline).await {
                 Ok(()) => Failure::new(ErrorCode::TopicAlreadyExists, "the stream exists"),
@@ -339,10 +343,19 @@ impl Call<'_> {
                 }
             };
             out.put_string(&topic);
+            if self.version >= 7 {
+                out.put_slice(&NO_TOPIC_ID);
+            }
             out.put_error_code(Some(&failure));
             if self.version >= 1 {
                 out.put_error_message(Some(&failure));
             }
+            if self.version >= 5 {
+                out.put_i32(-1); // num_partitions
+                out.put_i16(-1); // replication_factor
+                out.put_length(0); // configs
+            }
+            self.request.end_element(out).await?;
         }
         Ok(())
     }
@@ -360,12 +373,14 @@ impl Call<'_> {
                     self.request.skip(1).await?; // config_operation
                 }
                 self.request.skip_string().await?;
+                self.request.skip_tags().await?;
             }
             self.port.log_failure(&name, &failure);
             out.put_error_code(Some(&failure));
             out.put_error_message(Some(&failure));
             out.put_i8(resource_type);
             out.put_string(&name);
+            self.request.end_element(out).await?;
         }
         Ok(())
     }
@@ -381,11 +396,13 @@ impl Call<'_> {
             for _assignment in 0..self.request.array().await? {
                 let broker_count = self.request.array().await?;
                 self.request.skip(4 * broker_count).await?;
+                self.request.skip_tags().await?;
             }
             self.port.log_failure(&topic, &failure);
             out.put_string(&topic);
             out.put_error_code(Some(&failure));
             out.put_error_message(Some(&failure));
+            self.request.end_element(out).await?;
         }
         Ok(())
     }
@@ -403,7 +420,9 @@ impl Call<'_> {
                 self.request.skip(8).await?; // offset
                 out.put_i64(-1); // low_watermark
                 out.put_error_code(Some(&failure));
+                self.request.end_element(out).await?;
             }
+            self.request.end_element(out).await?;
         }
         Ok(())
     }
@@ -418,15 +437,28 @@ impl Call<'_> {
             let topic = self.request.name().await?;
             self.port.log_failure(&topic, &failure);
             out.put_string(&topic);
+            // Before version 6, an element of the request is only a name.
+            if self.version >= 6 {
+                let topic_id: [u8; 16] = self.request.fixed().await?;
+                self.request.skip_tags().await?;
+                out.put_slice(&topic_id);
+            }
             out.put_error_code(Some(&failure));
+            if self.version >= 5 {
+                out.put_error_message(Some(&failure));
+            }
+            out.put_tags();
         }
         Ok(())
     }
 }
 
-fn put_topic(out: &mut Vec<u8>, version: i16, topic: &str, failure: Option<&Failure>) {
+fn put_topic(out: &mut Response, version: i16, topic: &str, failure: Option<&Failure>) {
     out.put_error_code(failure);
     out.put_string(topic);
+    if version >= 10 {
+        out.put_slice(&NO_TOPIC_ID);
+    }
     if version >= 1 {
         out.put_i8(0); // is_internal
     }
@@ -437,10 +469,11 @@ fn put_topic(out: &mut Vec<u8>, version: i16, topic: &str, failure: Option<&Fail
     if version >= 8 {
         out.put_i32(OPERATIONS_OMITTED);
     }
+    out.put_tags();
 }
 
 /// Writes the metadata of a topic's only partition.
-fn put_partition(out: &mut Vec<u8>, version: i16) {
+fn put_partition(out: &mut Response, version: i16) {
     out.put_error_code(None);
     out.put_i32(0); // partition_index
     out.put_i32(BROKER_ID); // leader_id
@@ -454,4 +487,5 @@ fn put_partition(out: &mut Vec<u8>, version: i16) {
     if version >= 5 {
         out.put_length(0); // offline_replicas
     }
+    out.put_tags();
 }

@@ -1,6 +1,7 @@
 //! Accepts connections, and reads the requests of each.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::memory::StageReservation;
 use crate::port::{GUIDE, Port};
 use crate::produce::Appender;
 use crate::responder::{self, Signals, Step, StepQueue};
-use crate::wire::{Input, Request};
+use crate::wire::{Input, Request, Response};
 
 const READ_BUFFER_BYTES: usize = 16 << 10;
 /// The time without a request after which the sessions are closed, because the Writer reserves
@@ -55,6 +56,8 @@ pub(crate) async fn serve_connection(
     mut memory: StageReservation,
     closing: CancellationToken,
 ) {
+    // A port that listens on all addresses cannot know otherwise which of them the client can reach.
+    let broker = connection.local_address().unwrap_or(port.address);
     let (input, output) = split(connection);
     let mut input = BufReader::with_capacity(READ_BUFFER_BYTES, input);
     let signals = Signals {
@@ -65,6 +68,7 @@ pub(crate) async fn serve_connection(
     let (read, written) = tokio::join!(
         Box::pin(read_requests(
             &port,
+            broker,
             &signals,
             steps,
             &mut input,
@@ -85,6 +89,7 @@ pub(crate) async fn serve_connection(
 
 async fn read_requests(
     port: &Port,
+    broker: SocketAddr,
     signals: &Signals,
     steps: StepQueue,
     input: &mut Input,
@@ -105,7 +110,7 @@ async fn read_requests(
             appender.close_sessions().await?;
             continue;
         }
-        let end = read_request(port, &mut appender, input).await?;
+        let end = read_request(port, broker, &mut appender, input).await?;
         steps.push(end).await?;
     }
 }
@@ -124,29 +129,36 @@ async fn release_while_idle(
 /// Handles one request, and returns the step that ends its response.
 async fn read_request(
     port: &Port,
+    broker: SocketAddr,
     appender: &mut Appender<'_>,
     input: &mut Input,
 ) -> io::Result<Step> {
     let mut request = Request::start(input, &port.memory).await?;
     let key = request.i16().await?;
     let version = request.i16().await?;
-    let api = Api::parse(key, version)?;
+    let (api, is_flexible) = Api::parse(key, version)?;
     let correlation_id: [u8; 4] = request.fixed().await?;
     request.skip_string().await?; // client_id
+    let mut response = Response {
+        bytes: correlation_id.to_vec(),
+        is_flexible,
+    };
+    // A client must be able to read the header of `ApiVersions` without knowing its version.
+    if is_flexible && api != Api::Versions {
+        request.start_flexible().await?;
+        response.put_tags();
+    }
     let mut call = Call {
         port,
         version,
         request,
-        response: correlation_id.to_vec(),
+        response,
     };
     let mut is_expected = true;
     match api {
         Api::Produce => is_expected = appender.produce(&mut call).await?,
-        Api::Versions => {
-            appender.unknown_offset = call.read_unknown_offset().await?;
-            call.api_versions();
-        }
-        Api::Metadata => call.metadata().await?,
+        Api::Versions => call.api_versions(),
+        Api::Metadata => call.metadata(broker).await?,
         Api::InitProducerId => call.init_producer_id().await?,
         Api::DescribeConfigs => call.describe_configs().await?,
         Api::FindCoordinator => call.refuse_find_coordinator().await?,
@@ -158,9 +170,10 @@ async fn read_request(
         Api::CreatePartitions => call.refuse_create_partitions().await?,
         Api::AlterConfigs | Api::IncrementalAlterConfigs => call.refuse_alter_configs(api).await?,
     }
+    call.response.put_tags();
     let memory = call.request.finish().await?;
     Ok(Step::EndResponse {
-        fields: call.response,
+        fields: call.response.bytes,
         is_expected,
         memory,
     })

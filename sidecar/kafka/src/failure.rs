@@ -19,6 +19,7 @@ pub(crate) enum ErrorCode {
     TopicAlreadyExists = 36,
     PolicyViolation = 44,
     OutOfOrderSequenceNumber = 45,
+    InvalidProducerEpoch = 47,
     TransactionalIdAuthorizationFailed = 53,
     UnknownProducerId = 59,
     InvalidRecord = 87,
@@ -52,6 +53,13 @@ impl Failure {
         )
     }
 
+    pub(crate) fn old_epoch() -> Self {
+        Self::new(
+            ErrorCode::InvalidProducerEpoch,
+            "a later epoch of this producer has replaced that of the batch",
+        )
+    }
+
     /// Returns whether the client should resend, without knowing what was written.
     pub(crate) fn is_transient(&self) -> bool {
         self.code == ErrorCode::RequestTimedOut
@@ -70,7 +78,10 @@ const FINAL_REFUSALS: [(Reason, ErrorCode); 5] = [
 
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
-        let reason = (refusal.effect() == Effect::NoEffect).then(|| refusal.reason());
+        // A sequence that is too old to be compared has an unknown effect, but no resend can succeed.
+        let is_final =
+            refusal.effect() == Effect::NoEffect || refusal.reason() == Reason::OutOfOrder;
+        let reason = is_final.then(|| refusal.reason());
         if reason == Some(Reason::UnknownProducer) {
             return Self::unknown_producer();
         }
@@ -85,10 +96,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_outcome_is_a_timeout_for_every_reason() {
+    fn unknown_outcome_is_a_timeout_unless_out_of_order() {
         for reason in (0..).map_while(|number: i32| Reason::try_from(number).ok()) {
             let failure = Failure::from(Refusal::unknown(reason, ""));
-            assert_eq!(failure.code, ErrorCode::RequestTimedOut, "{reason:?}");
+            let expected = if reason == Reason::OutOfOrder {
+                ErrorCode::OutOfOrderSequenceNumber
+            } else {
+                ErrorCode::RequestTimedOut
+            };
+            assert_eq!(failure.code, expected, "{reason:?}");
         }
     }
 }

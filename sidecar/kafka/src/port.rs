@@ -1,6 +1,6 @@
 //! [`Port`]: what all connections share, and what they need from the pusher.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use pyramid_client::Client;
@@ -62,7 +62,7 @@ pub struct Route {
 /// The settings and the shared state of a port.
 pub struct Port {
     pub(crate) host: Arc<dyn Host>,
-    /// The address that clients are sent to after their first request.
+    /// The bound address.
     pub(crate) address: SocketAddr,
     pub(crate) memory: Memory,
     pub(crate) entropy: Arc<dyn Entropy>,
@@ -74,13 +74,10 @@ impl Port {
     #[must_use]
     pub fn new(
         host: Arc<dyn Host>,
-        mut address: SocketAddr,
+        address: SocketAddr,
         clients: Budget,
         entropy: Arc<dyn Entropy>,
     ) -> Self {
-        if address.ip().is_unspecified() {
-            address.set_ip(Ipv4Addr::LOCALHOST.into());
-        }
         Self {
             host,
             address,

@@ -3,34 +3,42 @@
 //! An idempotent Kafka producer is a temporary producer of each stream that it writes to. A
 //! connection registers it with its first batch, which also fences the appends of earlier
 //! connections. Resent batches go to the Writer like new ones, so that it compares their records.
+//! Kafka's epoch is the generation of the producer's name, so a new epoch replaces the last one.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::io;
-use std::mem::take;
 use std::sync::Arc;
 
-use bytes::{BufMut as _, Bytes};
+use bytes::Bytes;
 use pyramid_client::AppendSession;
 use pyramid_client::append::Options;
-use pyramid_protocol::limits::TEMPORARY_PRODUCER_PREFIX;
+use pyramid_protocol::limits::{
+    APPEND_BYTES_MAX, APPEND_RECORDS_MAX, PRODUCER_GENERATION_SEPARATOR,
+    TEMPORARY_PRODUCER_BATCHES_MAX, TEMPORARY_PRODUCER_PREFIX,
+};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::Reservation;
 use sha2::{Digest as _, Sha256};
 use tokio::task::yield_now;
 
 use crate::batch::{self, BatchHeader, BatchProducer, HEADER_BYTES, PartSize, RecordReader};
-use crate::calls::{Call, UNKNOWN_OFFSET};
+use crate::calls::Call;
 use crate::failure::{ErrorCode, Failure};
 use crate::memory::{EXHAUSTED, Memory, StageReservation};
 use crate::port::{Port, Route, stream_name};
 use crate::responder::{Signals, Step, StepQueue};
-use crate::wire::{PutField as _, Request};
+use crate::wire::Request;
 
 /// The maximum number of producers that a connection caches, counted per topic.
 pub(crate) const PRODUCERS_MAX: usize = 1024;
 /// The memory of a cached producer.
 const PRODUCER_BYTES: usize = 512;
+/// The number of batches that an idempotent client may resend. Kafka remembers no more.
+const BATCHES_IN_FLIGHT_MAX: usize = 5;
+/// The maximum number of appends of an idempotent batch, with which the Writer can still compare the
+/// oldest append of all batches in flight.
+pub(crate) const IDEMPOTENT_PARTS_MAX: usize =
+    TEMPORARY_PRODUCER_BATCHES_MAX / BATCHES_IN_FLIGHT_MAX;
 /// Kafka's sequence numbers wrap to 0 at this value.
 const SEQUENCE_MODULUS: u64 = 1 << 31;
 /// The size of the first buffer that a small batch is decompressed into.
@@ -44,18 +52,16 @@ pub(crate) struct Appender<'a> {
     /// The sessions, by Writer name.
     sessions: BTreeMap<Arc<str>, Arc<AppendSession>>,
     producers: BTreeMap<ProducerKey, CachedProducer>,
-    /// The offset that this client gets for a batch that has none.
-    pub(crate) unknown_offset: i64,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ProducerKey {
     id: u64,
-    epoch: i16,
     topic: String,
 }
 
 struct CachedProducer {
+    epoch: u16,
     /// The instance, with the sequence that follows all written and queued records.
     next: pb::Producer,
     _memory: Reservation,
@@ -95,7 +101,6 @@ impl<'a> Appender<'a> {
             steps,
             sessions: BTreeMap::new(),
             producers: BTreeMap::new(),
-            unknown_offset: UNKNOWN_OFFSET,
         }
     }
 
@@ -135,14 +140,15 @@ impl<'a> Appender<'a> {
                     self.signals.closing.cancel();
                 }
                 let step = Step::EndBatch {
-                    fields: take(out),
+                    fields: out.split(),
                     version: call.version,
-                    unknown_offset: self.unknown_offset,
                     topic: topic.clone(),
                     failure,
                 };
                 self.steps.push(step).await?;
+                request.skip_tags().await?;
             }
+            request.end_element(out).await?;
         }
         out.put_throttle_time();
         Ok(acks != 0)
@@ -190,46 +196,68 @@ impl<'a> Appender<'a> {
         topic: &str,
         batch: BatchProducer,
     ) -> Result<(ProducerKey, pb::Producer), BatchError> {
-        let port = self.port;
         let key = ProducerKey {
             id: batch.id,
-            epoch: batch.epoch,
             topic: topic.to_owned(),
         };
-        if self.producers.len() == PRODUCERS_MAX && !self.producers.contains_key(&key) {
+        let next = match self.producers.get(&key) {
+            Some(cached) if cached.epoch == batch.epoch => cached.next,
+            Some(cached) if cached.epoch > batch.epoch => return Err(Failure::old_epoch().into()),
+            Some(_) | None => self.register_producer(route, &key, batch).await?,
+        };
+        let sequence = widen_sequence(batch.sequence, next.sequence)?;
+        Ok((key, pb::Producer { sequence, ..next }))
+    }
+
+    /// Registers and caches a batch's producer, and returns it with its next sequence.
+    async fn register_producer(
+        &mut self,
+        route: &Route,
+        key: &ProducerKey,
+        batch: BatchProducer,
+    ) -> Result<pb::Producer, BatchError> {
+        let port = self.port;
+        if self.producers.remove(key).is_some() {
+            // The new epoch would end the appends in flight of the last one.
+            self.steps.drain().await?;
+        } else if self.producers.len() == PRODUCERS_MAX {
             // Registering a producer again would fence its appends in flight.
             self.steps.drain().await?;
             self.producers.clear();
         }
-        let next = match self.producers.entry(key.clone()) {
-            Entry::Occupied(entry) => entry.get().next,
-            Entry::Vacant(entry) => {
-                let memory = port.memory.reserve(PRODUCER_BYTES).await?;
-                let request = pb::InitProducerRequest {
-                    stream: route.stream.clone(),
-                    name: key.producer_name(),
-                    ..pb::InitProducerRequest::default()
-                };
-                let ready = Box::pin(route.client.init_producer(request))
-                    .await
-                    .map_err(|error| refuse(port, &route.stream, error.into_refusal()))?;
-                let next = pb::Producer {
-                    id: ready.id,
-                    instance: ready.instance,
-                    sequence: ready.next_sequence,
-                };
-                entry.insert(CachedProducer {
-                    next,
-                    _memory: memory,
-                });
-                if !ready.existed && batch.sequence > 0 {
-                    return Err(Failure::unknown_producer().into());
-                }
-                next
-            }
+        let memory = port.memory.reserve(PRODUCER_BYTES).await?;
+        let request = pb::InitProducerRequest {
+            stream: route.stream.clone(),
+            name: key.producer_name(batch.epoch),
+            ..pb::InitProducerRequest::default()
         };
-        let sequence = widen_sequence(batch.sequence, next.sequence)?;
-        Ok((key, pb::Producer { sequence, ..next }))
+        let ready = Box::pin(route.client.init_producer(request))
+            .await
+            .map_err(|error| {
+                let refusal = error.into_refusal();
+                let is_replaced = refusal.reason() == Reason::ProducerFenced;
+                let failure = refuse(port, &route.stream, refusal);
+                if is_replaced {
+                    Failure::old_epoch()
+                } else {
+                    failure
+                }
+            })?;
+        let next = pb::Producer {
+            id: ready.id,
+            instance: ready.instance,
+            sequence: ready.next_sequence,
+        };
+        let cached = CachedProducer {
+            epoch: batch.epoch,
+            next,
+            _memory: memory,
+        };
+        self.producers.insert(key.clone(), cached);
+        if !ready.existed && batch.sequence > 0 {
+            return Err(Failure::unknown_producer().into());
+        }
+        Ok(next)
     }
 
     async fn queue_parts(
@@ -299,11 +327,13 @@ fn refuse(port: &Port, stream: &str, refusal: Refusal) -> Failure {
 
 impl ProducerKey {
     /// Each epoch starts at sequence 0, and so does each topic, even if two name the same stream.
-    fn producer_name(&self) -> String {
-        let Self { id, epoch, topic } = self;
+    fn producer_name(&self, epoch: u16) -> String {
+        let Self { id, topic } = self;
         let digest: [u8; 32] = Sha256::digest(topic).into();
         let hash = hex::encode(digest);
-        format!("{TEMPORARY_PRODUCER_PREFIX}kafka/{id}/{epoch}/{hash:.16}")
+        format!(
+            "{TEMPORARY_PRODUCER_PREFIX}kafka/{id}/{hash:.16}{PRODUCER_GENERATION_SEPARATOR}{epoch}"
+        )
     }
 }
 
@@ -379,6 +409,14 @@ impl ValidBatch {
         let mut ahead = reader.clone();
         let mut parts = vec![ahead.measure_part()?];
         while !ahead.is_finished() {
+            if header.producer.is_some() && parts.len() == IDEMPOTENT_PARTS_MAX {
+                let reason = format!(
+                    "the batch of an idempotent producer needs more than {IDEMPOTENT_PARTS_MAX} \
+                     appends of {APPEND_RECORDS_MAX} records or {APPEND_BYTES_MAX} bytes; lower \
+                     batch.size"
+                );
+                return Err(Failure::new(ErrorCode::MessageTooLarge, reason).into());
+            }
             // A batch can have a million records, and pushes share the thread.
             yield_now().await;
             parts.push(ahead.measure_part()?);

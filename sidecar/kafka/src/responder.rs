@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::BufMut as _;
 use pyramid_client::AppendSession;
 use pyramid_client::append::{AppendResult, PendingAppend};
-use pyramid_protocol::pb::v1::Effect;
+use pyramid_protocol::pb::v1::{Effect, Reason};
 use pyramid_runtime::Reservation;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{mpsc, oneshot};
@@ -20,12 +19,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::{ErrorCode, Failure};
 use crate::port::Port;
-use crate::wire::PutField as _;
+use crate::wire::Response;
 
 /// The maximum number of queued steps. A request with one small batch has three.
 const STEPS_MAX: usize = 64;
 /// The time in which a client must take a response. Later appends hold their memory until then.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The offset of a batch whose records are not adjacent. Most clients add each record's index even
+/// to Kafka's -1. From this value, every sum stays negative.
+const UNKNOWN_OFFSET: i64 = -(1 << 31);
 
 /// One step in building a response.
 pub(crate) enum Step {
@@ -37,9 +39,8 @@ pub(crate) enum Step {
     },
     /// Adds `fields` to the response, and then the outcome of the current batch.
     EndBatch {
-        fields: Vec<u8>,
+        fields: Response,
         version: i16,
-        unknown_offset: i64,
         topic: String,
         /// The reason why the batch, or the rest of it, was not sent to the Writer.
         failure: Option<Failure>,
@@ -111,21 +112,20 @@ pub(crate) async fn run(
                 outcome.add_part(result);
             }
             Step::EndBatch {
-                fields,
+                mut fields,
                 version,
-                unknown_offset,
                 topic,
                 failure,
             } => {
-                let result = take(&mut outcome).finish(failure, unknown_offset);
+                let result = take(&mut outcome).finish(failure);
                 if let Err(failure) = &result {
                     port.log_failure(&topic, failure);
                     if failure.is_transient() {
                         signals.closing.cancel();
                     }
                 }
-                response.extend(fields);
-                put_batch_result(&mut response, version, &result);
+                put_batch_result(&mut fields, version, &result);
+                response.extend(fields.bytes);
             }
             Step::EndResponse {
                 fields,
@@ -134,11 +134,11 @@ pub(crate) async fn run(
             } => {
                 let body = take(&mut response);
                 if is_expected {
-                    let mut frame: Vec<u8> = Vec::new();
+                    let mut frame = Response::default();
                     frame.put_length(body.len() + fields.len());
-                    frame.extend(body);
-                    frame.extend(fields);
-                    let written = timeout(WRITE_TIMEOUT, output.write_all(&frame)).await;
+                    frame.bytes.extend(body);
+                    frame.bytes.extend(fields);
+                    let written = timeout(WRITE_TIMEOUT, output.write_all(&frame.bytes)).await;
                     written.map_err(|_| {
                         io::Error::other("the client does not read its responses")
                     })??;
@@ -155,7 +155,9 @@ pub(crate) async fn run(
 #[derive(Default)]
 struct BatchOutcome {
     may_be_written: bool,
-    /// The offsets of the written parts, if they are all known and adjacent.
+    /// Whether a part was written that is no duplicate.
+    has_new_part: bool,
+    /// The offsets of the written parts, if they are adjacent.
     offsets: Option<Range<u64>>,
     /// The first failure.
     failure: Option<Failure>,
@@ -174,18 +176,26 @@ impl BatchOutcome {
                     _ => None,
                 };
                 self.may_be_written = true;
+                self.has_new_part |= !appended.duplicate;
             }
             Err(refusal) => {
-                self.may_be_written |= refusal.effect() != Effect::NoEffect;
+                self.may_be_written |=
+                    refusal.effect() != Effect::NoEffect && refusal.reason() != Reason::OutOfOrder;
                 self.failure.get_or_insert_with(|| refusal.into());
             }
         }
     }
 
-    /// Returns the offset of the batch, or `unknown_offset` if it has none. `unsent` is the reason
+    /// Returns the offset of the batch, or [`UNKNOWN_OFFSET`] if it has none. `unsent` is the reason
     /// why some of it was not sent to the Writer.
-    fn finish(self, unsent: Option<Failure>, unknown_offset: i64) -> Result<i64, Failure> {
+    fn finish(self, unsent: Option<Failure>) -> Result<i64, Failure> {
         match self.failure.or(unsent) {
+            // The batch only starts like an earlier one with its sequence, so no resend can succeed.
+            Some(failure)
+                if failure.code == ErrorCode::OutOfOrderSequenceNumber && !self.has_new_part =>
+            {
+                Err(failure)
+            }
             Some(failure) if self.may_be_written => Err(Failure::new(
                 ErrorCode::RequestTimedOut,
                 format!(
@@ -197,13 +207,13 @@ impl BatchOutcome {
             None => Ok(self
                 .offsets
                 .and_then(|it| i64::try_from(it.start).ok())
-                .unwrap_or(unknown_offset)),
+                .unwrap_or(UNKNOWN_OFFSET)),
         }
     }
 }
 
 /// Writes the fields of a `Produce` response that follow a partition's index.
-fn put_batch_result(out: &mut Vec<u8>, version: i16, result: &Result<i64, Failure>) {
+fn put_batch_result(out: &mut Response, version: i16, result: &Result<i64, Failure>) {
     let failure = result.as_ref().err();
     out.put_error_code(failure);
     out.put_i64(*result.as_ref().unwrap_or(&-1));
@@ -217,11 +227,12 @@ fn put_batch_result(out: &mut Vec<u8>, version: i16, result: &Result<i64, Failur
         out.put_length(0); // record_errors
         out.put_error_message(failure);
     }
+    out.put_tags();
 }
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::pb::v1::{Appended, Reason, Refusal};
+    use pyramid_protocol::pb::v1::{Appended, Refusal};
 
     use super::*;
 
@@ -234,14 +245,26 @@ mod tests {
                 ..Appended::default()
             })
         };
-        let forgotten = || Ok(Appended::default());
+        let too_old = Err(Refusal::unknown(Reason::OutOfOrder, ""));
         let refused = |reason| Err(Refusal::new(reason, ""));
         let unknown = Err(Refusal::unknown(Reason::Unavailable, ""));
         for (parts, expected) in [
             (vec![at(5), at(7), at(9)], Ok(5)),
-            (vec![at(5), at(8), at(10)], Ok(-1)),
-            (vec![forgotten(), at(7)], Ok(-1)),
-            (vec![forgotten()], Ok(-1)),
+            (vec![at(5), at(8), at(10)], Ok(UNKNOWN_OFFSET)),
+            (
+                vec![
+                    at(5).map(|it| Appended {
+                        duplicate: true,
+                        ..it
+                    }),
+                    refused(Reason::OutOfOrder),
+                ],
+                Err(ErrorCode::OutOfOrderSequenceNumber),
+            ),
+            (
+                vec![too_old, refused(Reason::SessionBroken)],
+                Err(ErrorCode::OutOfOrderSequenceNumber),
+            ),
             (
                 vec![refused(Reason::Closed), refused(Reason::SessionBroken)],
                 Err(ErrorCode::PolicyViolation),
@@ -260,7 +283,7 @@ mod tests {
                 outcome.add_part(part.clone());
             }
             assert_eq!(
-                outcome.finish(None, -1).map_err(|it| it.code),
+                outcome.finish(None).map_err(|it| it.code),
                 expected,
                 "{parts:?}"
             );

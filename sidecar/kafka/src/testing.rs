@@ -5,14 +5,30 @@
     reason = "test support"
 )]
 
-use bytes::{Buf as _, BufMut as _};
+use bytes::{Buf as _, BufMut};
 use pyramid_protocol::checksum::crc32c;
 use pyramid_runtime::net::BoxIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::wire::PutField as _;
-
 const CORRELATION_ID: i32 = 77;
+
+/// Writes the fields of a request that are not plain numbers, in a version that is not flexible.
+pub(crate) trait PutField: BufMut {
+    fn put_length(&mut self, len: usize) {
+        self.put_i32(len.try_into().unwrap());
+    }
+
+    fn put_string(&mut self, text: &str) {
+        self.put_i16(text.len().try_into().unwrap());
+        self.put_slice(text.as_bytes());
+    }
+
+    fn put_null_string(&mut self) {
+        self.put_i16(-1);
+    }
+}
+
+impl PutField for Vec<u8> {}
 
 /// Encodes a record. In a [`TestBatch`], its timestamp is 999.
 #[must_use]

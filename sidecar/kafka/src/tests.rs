@@ -8,6 +8,7 @@ use pyramid_client::append::AppendObserver;
 use pyramid_client::connection::Options;
 use pyramid_client::fake_network::FakeConnect;
 use pyramid_client::fake_writer::{FakeWriter, refusal};
+use pyramid_protocol::limits::APPEND_RECORDS_MAX;
 use pyramid_protocol::pb::v1::{AppendRequest, Reason, Refusal};
 use pyramid_runtime::net::{self, PipeConnect};
 use pyramid_runtime::{Budget, Reservation, SeededEntropy};
@@ -20,13 +21,12 @@ use crate::fuzz::NoObserver;
 use crate::memory::{
     BATCH_BYTES_MAX, BATCH_LIMIT_BYTES_MIN, CONNECTION_BYTES, STALL_TIMEOUT, WAIT_MAX,
 };
-use crate::produce::PRODUCERS_MAX;
+use crate::produce::{IDEMPOTENT_PARTS_MAX, PRODUCERS_MAX};
 use crate::responder::WRITE_TIMEOUT;
-use crate::testing::{TestBatch, TestClient, produce_request, record, request};
+use crate::testing::{PutField as _, TestBatch, TestClient, produce_request, record, request};
 use crate::topics::LISTED_TOPICS_MAX;
 use crate::wire::{
-    COUNTED_WAIT_MAX, PROGRESS_BYTES_MIN, PutField as _, REQUEST_BYTES_MAX, REQUEST_ELEMENTS_MAX,
-    STRING_BYTES_MAX,
+    COUNTED_WAIT_MAX, PROGRESS_BYTES_MIN, REQUEST_BYTES_MAX, REQUEST_ELEMENTS_MAX, STRING_BYTES_MAX,
 };
 use crate::{Host, Port, Route, serve};
 
@@ -102,7 +102,7 @@ impl TestPort {
         let clients = Budget::new(clients_bytes);
         let port = Port::new(
             Arc::<TestHost>::clone(&host),
-            "0.0.0.0:9092".parse().unwrap(),
+            "127.0.0.1:9092".parse().unwrap(),
             clients.clone(),
             Arc::new(SeededEntropy::new(2)),
         );
@@ -208,6 +208,22 @@ async fn gap_is_refused_until_the_producer_starts_an_epoch() {
     }
     let restarted = TestBatch::of(&["2"]).with_producer(7, 1, 0);
     assert_eq!(client.produce("a", &restarted).await, (0, 1));
+    assert_eq!(client.produce("a", &idempotent("3", 1)).await, (47, -1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_idempotent_batch_is_limited_in_its_appends() {
+    let port = TestPort::start().await;
+    let mut client = port.client().await;
+    let count_max = IDEMPOTENT_PARTS_MAX * APPEND_RECORDS_MAX as usize;
+    let batch = |count| TestBatch::new(&vec![record(None, Some(""), &[]); count]);
+    for (topic, batch, expected) in [
+        ("a", batch(count_max + 1).with_producer(7, 0, 0), (10, -1)),
+        ("a", batch(count_max).with_producer(7, 0, 0), (0, 0)),
+        ("b", batch(count_max + 1), (0, 0)),
+    ] {
+        assert_eq!(client.produce(topic, &batch).await, expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -400,27 +416,19 @@ async fn trickling_client_yields_its_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn librdkafka_cannot_count_up_from_an_unknown_offset() {
+async fn client_cannot_count_up_from_an_unknown_offset() {
     let large = TestBatch::new(&vec![record(None, Some("1"), &[]); 8_193]);
-    for (software, expected) in [
-        ("\0\x12apache-kafka-java\x024\0", -1),
-        ("\0\x0blibrdkafka\x022\0", i32::MIN),
-        ("\0\x13confluent-kafka-go\x022\0", i32::MIN),
-    ] {
-        let port = TestPort::start().await;
-        let mut client = port.client().await;
-        let mut other = port.client().await;
-        client.send(&request(18, 3, software.as_bytes())).await;
-        client.receive().await.unwrap();
-        // The other batch gets memory before the last of the three parts.
-        let all = port.host.appends.reserve(usize::MAX).await;
-        for sender in [&mut client, &mut other] {
-            sender.send(&produce_request(1, &[("a", &large)])).await;
-            sleep(STALL_TIMEOUT).await;
-        }
-        drop(all);
-        assert_eq!(client.receive_results().await, [(0, i64::from(expected))]);
+    let port = TestPort::start().await;
+    let mut client = port.client().await;
+    let mut other = port.client().await;
+    // The other batch gets memory before the last of the three parts.
+    let all = port.host.appends.reserve(usize::MAX).await;
+    for sender in [&mut client, &mut other] {
+        sender.send(&produce_request(1, &[("a", &large)])).await;
+        sleep(STALL_TIMEOUT).await;
     }
+    drop(all);
+    assert_eq!(client.receive_results().await, [(0, i64::from(i32::MIN))]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -448,6 +456,55 @@ async fn metadata_has_one_partition_for_each_existing_stream() {
          80000000",
     );
     assert_eq!(port.call(&request(3, 8, &topics)).await, Some(expected));
+}
+
+/// `make kafka-test` checks every version of every call against another implementation.
+#[tokio::test(start_paused = true)]
+async fn flexible_versions_skip_unknown_tagged_fields() {
+    let port = TestPort::start().await;
+    let tags = "02 07 01 ff 8001 00";
+    let no_id = "00".repeat(16);
+    let batch = TestBatch::of(&["1"]).encode();
+    let records = format!("{:02x} {}", batch.len() + 1, hex::encode(batch));
+    let topic = format!("02 61 02 00000000 {records} {tags} {tags}");
+    let unknown = "ff".repeat(16);
+    let written =
+        |offset: u64| format!("02 61 02 00000000 0000 {offset:016x} {unknown} 01 00 00 00");
+    for (key, version, body, expected) in [
+        (
+            0,
+            9,
+            format!("00 ffff 00000000 03 {topic} {topic}"),
+            format!("03 {} {} 00000000", written(0), written(1)),
+        ),
+        (
+            3,
+            11,
+            format!("03 {no_id} 02 61 {tags} {no_id} 02 78 {tags} 00 00"),
+            format!(
+                "00000000 02 00000000 0a 3132372e302e302e31 00002384 00 00 \
+                 08 707972616d6964 00000000 03 \
+                 0000 02 61 {no_id} 00 02 \
+                 0000 00000000 00000000 00000000 02 00000000 02 00000000 01 00 80000000 00 \
+                 0003 02 78 {no_id} 00 01 80000000 00"
+            ),
+        ),
+        (
+            22,
+            4,
+            format!("02 74 00000000 {}", "ff".repeat(10)),
+            format!("00000000 0035 {}", "ff".repeat(10)),
+        ),
+    ] {
+        // The header and the body both end with tagged fields.
+        let body = unhex(&format!("{tags} {body} {tags}"));
+        let response = port.call(&request(key, version, &body)).await;
+        assert_eq!(response, Some(unhex(&format!("00 {expected} 00"))), "{key}");
+    }
+    for malformed in ["8080808080 00", "01 00 7f", "00 7f"] {
+        assert_eq!(port.call(&request(3, 9, &unhex(malformed))).await, None);
+        port.assert_logged("malformed");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -549,9 +606,9 @@ async fn oversized_batch_can_be_resent_in_parts() {
 async fn client_that_is_too_new_gets_the_versions() {
     let port = TestPort::start().await;
     for (version, start, len) in [
-        (2, "0000 0000000e 0000 0000 0008", 94),
-        (3, "0000 0f 0000 0000 0008 00", 106),
-        (4, "0023 0000000e 0000 0000 0008", 90),
+        (2, "0000 0000000e 0000 0000 0009", 94),
+        (3, "0000 0f 0000 0000 0009 00", 106),
+        (4, "0023 0000000e 0000 0000 0009", 90),
     ] {
         let response = port.call(&request(18, version, &[])).await.unwrap();
         assert!(response.starts_with(&unhex(start)), "{version}");
@@ -620,7 +677,7 @@ async fn consumers_transactions_and_changes_are_refused() {
     }
     for (key, version, logged) in [
         (0, 2, "message format"),
-        (0, 9, "not supported"),
+        (0, 10, "not supported"),
         (11, 0, "not supported"),
     ] {
         assert_eq!(port.call(&request(key, version, &[])).await, None);

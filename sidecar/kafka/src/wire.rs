@@ -1,12 +1,15 @@
 //! Reads and writes the fields of Kafka's messages.
 //!
+//! The *flexible* versions of a call encode each length as a varint, and end each structure with
+//! tagged fields. The port skips those in requests, and sends none.
+//!
 //! A request is never held as a whole, and no length in it causes an allocation before it is checked
 //! and charged. An error of the kind [`io::ErrorKind::Other`] is the port's reason for disconnecting.
 
 use std::io;
+use std::mem::take;
 use std::time::Duration;
 
-use bytes::BufMut;
 use pyramid_runtime::Reservation;
 use pyramid_runtime::net::AcceptedConnection;
 use pyramid_runtime::text::truncate;
@@ -39,6 +42,7 @@ pub(crate) struct Request<'a> {
     input: &'a mut Input,
     memory: &'a Memory,
     remaining_bytes: usize,
+    is_flexible: bool,
     element_count: usize,
     response_memory: Vec<Reservation>,
     /// The bytes that were received since `waited` was reset.
@@ -54,6 +58,7 @@ impl<'a> Request<'a> {
             input,
             memory,
             remaining_bytes: size_of::<u32>(),
+            is_flexible: false,
             element_count: 0,
             response_memory: Vec::new(),
             progress_bytes: 0,
@@ -67,6 +72,12 @@ impl<'a> Request<'a> {
             )));
         }
         Ok(request)
+    }
+
+    /// Switches to the flexible encoding, which starts with the tagged fields of the header.
+    pub(crate) async fn start_flexible(&mut self) -> io::Result<()> {
+        self.is_flexible = true;
+        self.skip_tags().await
     }
 
     /// Skips the remaining fields, and returns the memory that is reserved for the response.
@@ -153,13 +164,42 @@ impl<'a> Request<'a> {
         self.fixed().await.map(i32::from_be_bytes)
     }
 
-    /// Reads the length of an array or of bytes. Null counts as empty.
-    pub(crate) async fn length(&mut self) -> io::Result<usize> {
-        let len = usize::try_from(self.i32().await?).unwrap_or(0);
-        if len > self.remaining_bytes {
+    /// Reads an unsigned number of up to five bytes, with seven bits in each.
+    async fn varint(&mut self) -> io::Result<usize> {
+        let mut value = 0;
+        for shift in [0, 7, 14, 21, 28] {
+            let [byte] = self.fixed().await?;
+            value |= usize::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Ok(value);
+            }
+        }
+        Err(malformed())
+    }
+
+    /// Reads the length of an array or of bytes, or `None` for null.
+    pub(crate) async fn nullable_length(&mut self) -> io::Result<Option<usize>> {
+        let len = if self.is_flexible {
+            self.varint().await?.checked_sub(1)
+        } else {
+            usize::try_from(self.i32().await?).ok()
+        };
+        if len.is_some_and(|len| len > self.remaining_bytes) {
             return Err(malformed());
         }
         Ok(len)
+    }
+
+    /// Reads the length of an array or of bytes. Null counts as empty.
+    pub(crate) async fn length(&mut self) -> io::Result<usize> {
+        Ok(self.nullable_length().await?.unwrap_or(0))
+    }
+
+    async fn string_length(&mut self) -> io::Result<usize> {
+        if self.is_flexible {
+            return self.length().await;
+        }
+        Ok(usize::try_from(self.i16().await?).unwrap_or(0))
     }
 
     /// Reads the length of an array, and reserves memory for the responses to its elements.
@@ -184,14 +224,20 @@ impl<'a> Request<'a> {
     }
 
     /// Works like [`Self::array`], and starts an array of the same length in the response.
-    pub(crate) async fn echo_array(&mut self, response: &mut Vec<u8>) -> io::Result<usize> {
+    pub(crate) async fn echo_array(&mut self, response: &mut Response) -> io::Result<usize> {
         let len = self.array().await?;
         response.put_length(len);
         Ok(len)
     }
 
+    /// Ends an element of an echoed array, in the request and in the response.
+    pub(crate) async fn end_element(&mut self, response: &mut Response) -> io::Result<()> {
+        response.put_tags();
+        self.skip_tags().await
+    }
+
     pub(crate) async fn name(&mut self) -> io::Result<String> {
-        let len = usize::try_from(self.i16().await?).unwrap_or(0);
+        let len = self.string_length().await?;
         if len > STRING_BYTES_MAX {
             let reason = format!("a name exceeds {STRING_BYTES_MAX} bytes; use a shorter one");
             return Err(io::Error::other(reason));
@@ -203,9 +249,21 @@ impl<'a> Request<'a> {
 
     /// Skips a string, and returns its length. Null counts as empty.
     pub(crate) async fn skip_string(&mut self) -> io::Result<usize> {
-        let len = usize::try_from(self.i16().await?).unwrap_or(0);
+        let len = self.string_length().await?;
         self.skip(len).await?;
         Ok(len)
+    }
+
+    /// Skips the tagged fields at the end of a structure, if this version has them.
+    pub(crate) async fn skip_tags(&mut self) -> io::Result<()> {
+        if self.is_flexible {
+            for _ in 0..self.varint().await? {
+                let _tag = self.varint().await?;
+                let len = self.varint().await?;
+                self.skip(len).await?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -213,37 +271,89 @@ fn malformed() -> io::Error {
     io::Error::other("the client sent a malformed request")
 }
 
-/// Writes the fields that are not plain numbers.
-pub(crate) trait PutField: BufMut {
-    fn put_length(&mut self, len: usize) {
-        self.put_i32(i32::try_from(len).expect("the limits of a request bound its response"));
+/// Consecutive fields of a response.
+#[derive(Default)]
+pub(crate) struct Response {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) is_flexible: bool,
+}
+
+impl Response {
+    /// Removes and returns the fields so far. Both parts keep the encoding.
+    pub(crate) fn split(&mut self) -> Self {
+        Self {
+            bytes: take(&mut self.bytes),
+            is_flexible: self.is_flexible,
+        }
     }
 
-    fn put_string(&mut self, text: &str) {
+    pub(crate) fn put_slice(&mut self, bytes: &[u8]) {
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    pub(crate) fn put_i8(&mut self, value: i8) {
+        self.put_slice(&value.to_be_bytes());
+    }
+
+    pub(crate) fn put_i16(&mut self, value: i16) {
+        self.put_slice(&value.to_be_bytes());
+    }
+
+    pub(crate) fn put_i32(&mut self, value: i32) {
+        self.put_slice(&value.to_be_bytes());
+    }
+
+    pub(crate) fn put_i64(&mut self, value: i64) {
+        self.put_slice(&value.to_be_bytes());
+    }
+
+    /// Writes the length of an array or of bytes.
+    pub(crate) fn put_length(&mut self, len: usize) {
+        if self.is_flexible {
+            prost::encoding::encode_varint(len as u64 + 1, &mut self.bytes);
+        } else {
+            self.put_i32(i32::try_from(len).expect("the limits of a request bound its response"));
+        }
+    }
+
+    pub(crate) fn put_string(&mut self, text: &str) {
         let text = truncate(text, STRING_BYTES_MAX);
-        self.put_i16(i16::try_from(text.len()).expect("the text was truncated"));
+        if self.is_flexible {
+            self.put_length(text.len());
+        } else {
+            self.put_i16(i16::try_from(text.len()).expect("the text was truncated"));
+        }
         self.put_slice(text.as_bytes());
     }
 
-    fn put_null_string(&mut self) {
-        self.put_i16(-1);
+    pub(crate) fn put_null_string(&mut self) {
+        if self.is_flexible {
+            self.put_i8(0);
+        } else {
+            self.put_i16(-1);
+        }
+    }
+
+    /// Ends a structure with no tagged fields, if this version has them.
+    pub(crate) fn put_tags(&mut self) {
+        if self.is_flexible {
+            self.put_i8(0);
+        }
     }
 
     /// The port slows clients down by responding later, and never asks them to wait.
-    fn put_throttle_time(&mut self) {
+    pub(crate) fn put_throttle_time(&mut self) {
         self.put_i32(0);
     }
 
-    fn put_error_code(&mut self, failure: Option<&Failure>) {
+    pub(crate) fn put_error_code(&mut self, failure: Option<&Failure>) {
         self.put_i16(failure.map_or(0, |it| it.code as i16));
     }
 
-    fn put_error_message(&mut self, failure: Option<&Failure>) {
+    pub(crate) fn put_error_message(&mut self, failure: Option<&Failure>) {
         match failure {
             Some(failure) => self.put_string(&failure.reason),
             None => self.put_null_string(),
         }
     }
 }
-
-impl PutField for Vec<u8> {}

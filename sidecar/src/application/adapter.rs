@@ -1,20 +1,22 @@
 //! [`Adapter`]: plays the handler's part for one shard of an at-least-once subscription. It compares
-//! the position in the Writer, posts the records one by one, and stores the position after those
-//! that were acknowledged. `docs/decisions/0068-at-least-once-delivery.md` has the reasons.
+//! the position in the Writer, posts the records, and stores the position after those that were
+//! acknowledged. `docs/decisions/0068-at-least-once-delivery.md` has the reasons.
 
 use std::time::Duration;
 
+use pyramid_protocol::Position;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::{Clock as _, SystemClock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::event::{self, Event};
-use super::http::{HttpClient, read_excerpt};
-use super::position_store::{Advance, PositionStore, compare};
+use super::event::{self, Event, EventRequest};
+use super::http::HttpClient;
+use super::position_store::{Advance, PositionStore, compare, outdated, written_epoch};
 use super::store_pacer::StorePacer;
-use super::{ApplicationClient, Error, SendResult, response_with};
+use super::{ApplicationClient, Error, SendResult, record_headers, response_with};
+use crate::fault_log::FaultLog;
 use crate::subscribed_stream::SubscribedStream;
 
 /// A push starts no request after this time, so that a slow endpoint's position is stored often.
@@ -23,9 +25,15 @@ const POSTING_TIME_MAX: Duration = Duration::from_secs(1);
 /// Returns whether the shard has its lease and is not paused.
 pub(crate) type IsActive = Box<dyn Fn() -> bool + Send + Sync>;
 
+/// Takes the outcome of a request, and the number of its records.
+pub(crate) type Observe<'a> = &'a (dyn Fn(&SendResult, u64) + Sync);
+
 /// The handler of one shard. Its methods may be cancelled without losing an acknowledgement.
 pub(crate) struct Adapter {
     endpoint: HttpClient,
+    posts_batches: bool,
+    key: SubscribedStream,
+    faults: FaultLog,
     position: PositionStore,
     pacer: StorePacer,
     is_active: IsActive,
@@ -44,12 +52,16 @@ impl Adapter {
         application: &ApplicationClient,
         key: &SubscribedStream,
         pacer: StorePacer,
+        faults: FaultLog,
         is_active: IsActive,
         stop: CancellationToken,
     ) -> Option<Self> {
         let writer = application.writer.clone()?;
         Some(Self {
             endpoint: application.http()?.clone(),
+            posts_batches: application.posts_batches(),
+            key: key.clone(),
+            faults,
             position: PositionStore::new(writer, key),
             pacer,
             is_active,
@@ -63,12 +75,12 @@ impl Adapter {
     /// Handles a push, with `deadline` for each request. `observe` gets the outcome of
     /// each request. Returns `None` if delivery was suspended before the first one.
     ///
-    /// A rejection or an error of the endpoint is always that of the first record.
+    /// A rejection or an error of the endpoint is always that of the first request.
     pub(crate) async fn push(
         &mut self,
         push: pb::PushRequest,
         deadline: Duration,
-        observe: &(dyn Fn(&SendResult) + Sync),
+        observe: Observe<'_>,
     ) -> Result<Option<pb::PushResponse>, Error> {
         self.flush().await?;
         let current = self.position.get().await?;
@@ -102,49 +114,85 @@ impl Adapter {
         self.flush().await
     }
 
+    /// Returns the epoch in which the shard's next record was written, which is a part of its event id.
+    pub(crate) async fn written_epoch(&self, record: Position) -> Result<u64, Error> {
+        let record = pb::Position::from(record);
+        let current = self.position.get().await?;
+        let is_current = current
+            .position
+            .is_some_and(|it| (it.stream_id, it.epoch) == (record.stream_id, record.epoch));
+        let epoch = written_epoch(&current.written_epochs, record.offset);
+        epoch.filter(|_| is_current).ok_or_else(outdated)
+    }
+
     /// Posts the events in order, until one fails or the push has to end.
     async fn post_all(
         &mut self,
         events: &[Event<'_>],
         whole: Advance,
         deadline: Duration,
-        observe: &(dyn Fn(&SendResult) + Sync),
+        observe: Observe<'_>,
     ) {
         let ends_at = Instant::now() + POSTING_TIME_MAX;
-        for (index, event) in events.iter().enumerate() {
+        let per_request = if self.posts_batches { events.len() } else { 1 };
+        let mut requests = events.chunks(per_request).peekable();
+        while let Some(events @ [first, ..]) = requests.next() {
             if !self.may_deliver() || Instant::now() >= ends_at {
                 return;
             }
             // The offsets up to the next event are erased, or belong to other shards.
-            let next = events.get(index + 1).map(|it| it.at).or(whole.next);
-            let result = self.post(event, Advance { next, ..whole }, deadline).await;
+            let following = requests.peek().and_then(|it| it.first());
+            let next = following.map(|it| it.at).or(whole.next);
+            let result = self.post(events, next, deadline).await;
             let is_acknowledged = matches!(result, Ok(PushResult::Accepted(_)));
             let result = result.map(response_with);
-            observe(&result);
+            observe(&result, events.len() as u64);
             if !is_acknowledged {
-                self.deferred = Some((event.at, result));
+                self.deferred = Some((first.at, result));
                 return;
+            }
+            self.unstored = Some(Advance { next, ..whole });
+        }
+    }
+
+    /// Sends one request. Its acknowledgement moves the shard to `next`.
+    async fn post(
+        &self,
+        events: &[Event<'_>],
+        next: Option<pb::Position>,
+        deadline: Duration,
+    ) -> Result<PushResult, Error> {
+        let request = match events {
+            [event] if !self.posts_batches => self.request_for(event),
+            _ => event::batch_request(events)?,
+        };
+        let posting = self.endpoint.post(request.headers, request.body, deadline);
+        match (posting.await?, events) {
+            (None, _) => Ok(PushResult::Accepted(pb::Accepted { next })),
+            // A rejection of a batch names no record. It is an error, which makes the batch smaller.
+            (Some(refusal), [event]) if refusal.is_rejection() => {
+                Ok(PushResult::Rejected(pb::Rejected {
+                    offset: event.at.offset,
+                    reason: refusal.message,
+                }))
+            }
+            (Some(refusal), _) => {
+                Err(refusal.into_error(self.endpoint.url(), SystemClock.wall_ms()))
             }
         }
     }
 
-    async fn post(
-        &mut self,
-        event: &Event<'_>,
-        advance: Advance,
-        deadline: Duration,
-    ) -> Result<PushResult, Error> {
-        let value = event.record.value.clone();
-        let response = self.endpoint.post(event.headers(), value, deadline).await?;
-        let (head, body) = response.into_parts();
-        if head.status.is_success() {
-            self.unstored = Some(advance);
-            // The connection can only be reused after its body was read.
-            read_excerpt(body).await;
-            return Ok(PushResult::Accepted(pb::Accepted { next: advance.next }));
+    fn request_for(&self, event: &Event<'_>) -> EventRequest {
+        let request = event.request();
+        if request.omitted_headers > 0 && self.faults.admit("omitted headers", Instant::now()) {
+            tracing::warn!(
+                stream = %self.key.cursor, subscription = &*self.key.subscription,
+                "the endpoint gets the record at offset {} without {} of its headers, because they \
+                 exceed {} bytes; with delivery.batch, it gets all",
+                event.at.offset, request.omitted_headers, record_headers::BYTES_MAX
+            );
         }
-        let body = read_excerpt(body).await;
-        event.refusal(self.endpoint.url(), &head, &body, SystemClock.wall_ms())
+        request
     }
 
     async fn flush(&mut self) -> Result<(), Error> {

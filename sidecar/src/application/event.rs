@@ -1,33 +1,36 @@
-//! Turns a record into a CloudEvent in binary mode, and interprets an endpoint's refusal of it. This
-//! module performs no I/O.
+//! Turns records into the requests of an at-least-once subscription: one CloudEvent in binary mode,
+//! or a batch of JSON lines. `docs/reference/at-least-once.md` has both forms. This module performs
+//! no I/O.
 
-use std::time::Duration;
+use std::borrow::Cow;
 
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
-use axum::http::response::Parts;
+use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
-use pyramid_protocol::Batch;
+use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::key::percent_decode;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::pb::v1::push_response::Result as PushResult;
+use pyramid_protocol::{Batch, Offset, Position, PositionToken};
+use serde::Serialize;
 use serde::de::IgnoredAny;
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc2822;
 
-use super::http::{body_text, status_text};
-use super::position_store::outdated;
-use super::{Error, SEE_LOG, TOO_LARGE};
+use super::position_store::{outdated, written_epoch};
+use super::{Error, record_headers};
+use crate::cloudevents::from_kafka_binding;
 use crate::event_attributes::{
     ATTRIBUTE_PREFIX, ATTRIBUTES_BYTES_MAX, ENCODED_CHARACTERS, REQUIRED_ATTRIBUTES,
     check_attribute, check_content_type,
 };
+use crate::parked_headers;
 
-/// The maximum delay that an endpoint may request.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
-/// A longer content type of a record is ignored.
+/// A longer content type of a record is sent like any other header.
 const CONTENT_TYPE_BYTES_MAX: usize = 1024;
 const KEY_HEADER: &str = "ce-partitionkey";
+const POSITION_HEADER: &str = "pyramid-position";
+/// The header that marks the null value of a Kafka record.
+const TOMBSTONE_HEADER: &str = "kafka-tombstone";
 /// The characters of a stream's name that are encoded in a URI.
 const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
@@ -38,11 +41,52 @@ const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
 
 /// A record, with what identifies it as an event.
 pub(super) struct Event<'a> {
-    pub(super) record: pb::Record,
+    record: pb::Record,
     pub(super) at: pb::Position,
     stream: &'a str,
-    written_epoch: u64,
+    /// The position in the epoch in which the record was written, which no recovery changes.
+    written_at: Position,
     append_time_ms: u64,
+}
+
+/// The content of a `POST`.
+pub(super) struct EventRequest {
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+    /// The number of the record's headers that did not fit.
+    pub(super) omitted_headers: usize,
+}
+
+/// The record that an event stands for. For a parked copy, that is the original.
+struct Origin<'a> {
+    stream: &'a str,
+    written_at: Position,
+}
+
+impl Origin<'_> {
+    fn id(&self) -> String {
+        let pb::Position {
+            stream_id,
+            epoch,
+            offset,
+        } = self.written_at.into();
+        format!("{stream_id}-{epoch}-{offset}")
+    }
+
+    fn source(&self) -> String {
+        let stream = utf8_percent_encode(self.stream, ENCODED_IN_PATH);
+        format!("/streams/{stream}")
+    }
+}
+
+/// One line of a batch.
+#[derive(Serialize)]
+struct Line {
+    id: String,
+    source: String,
+    position: PositionToken,
+    #[serde(flatten)]
+    record: JsonRecord,
 }
 
 /// Returns the records of a push. `epochs` are those that the Writer has returned for its base.
@@ -63,12 +107,15 @@ pub(super) fn events_of<'a>(
         for record in batch.iter() {
             let (offset, record) = record.map_err(|_| Error::Corrupt)?;
             let offset = offset.get();
-            let written = epochs.iter().rfind(|it| it.base_offset <= offset);
+            let at = pb::Position { offset, ..next };
+            let epoch = written_epoch(epochs, offset).filter(|_| is_current);
+            let epoch = epoch.ok_or_else(outdated)?;
+            let written_at = pb::Position { epoch, ..at }.try_into();
             events.push(Event {
                 record,
-                at: pb::Position { offset, ..next },
+                at,
                 stream: &push.stream,
-                written_epoch: written.filter(|_| is_current).ok_or_else(outdated)?.epoch,
+                written_at: written_at.map_err(|_| Error::Corrupt)?,
                 append_time_ms: batch.append_time_ms,
             });
         }
@@ -76,87 +123,104 @@ pub(super) fn events_of<'a>(
     Ok(events)
 }
 
+/// Returns the request that carries all `events` as JSON lines.
+pub(super) fn batch_request(events: &[Event<'_>]) -> Result<EventRequest, Error> {
+    let mut body = Vec::new();
+    for event in events {
+        serde_json::to_writer(&mut body, &event.line()).map_err(|_| Error::Corrupt)?;
+        body.push(b'\n');
+    }
+    let content_type = HeaderValue::from_static("application/x-ndjson");
+    Ok(EventRequest {
+        headers: HeaderMap::from_iter([(CONTENT_TYPE, content_type)]),
+        body: body.into(),
+        omitted_headers: 0,
+    })
+}
+
 impl Event<'_> {
-    /// Returns the headers of the request. An invalid event is sent like any other record.
-    pub(super) fn headers(&self) -> HeaderMap {
-        let record = &self.record;
-        let appended = appended_attributes(record);
-        let content_type =
-            content_type(record).or_else(|| appended.is_none().then(|| guess_type(&record.value)));
-        let mut headers = appended.unwrap_or_else(|| self.generated_attributes());
-        if let Some(content_type) = content_type {
-            headers.insert(CONTENT_TYPE, content_type);
-        }
+    /// Returns the request for this record alone. An invalid event is sent like any other record.
+    pub(super) fn request(&self) -> EventRequest {
+        let origin = self.origin();
+        let (record, appended) = self.as_appended();
+        let is_appended = appended.is_some();
+        let mut headers = appended.unwrap_or_else(|| self.generated_attributes(&origin));
+        let position = PositionToken(origin.written_at).to_string();
+        set_attribute(&mut headers, POSITION_HEADER, position.as_bytes());
         let own_key = headers.get(KEY_HEADER).and_then(|it| decode(it.as_bytes()));
-        if !record.key.is_empty() && own_key.is_none_or(|it| record.key != it) {
+        let replaces_key = !record.key.is_empty() && own_key.is_none_or(|it| record.key != it);
+        if replaces_key {
             set_attribute(&mut headers, KEY_HEADER, &record.key);
         }
-        headers
+        let is_sent = |it: &pb::Header| {
+            let is_replaced = replaces_key && it.name == KEY_HEADER;
+            is_appended && it.name.starts_with(ATTRIBUTE_PREFIX) && !is_replaced
+        };
+        let mut others: Vec<_> = record.headers.iter().filter(|it| !is_sent(it)).collect();
+        let needs_type = !is_appended && !self.is_tombstone();
+        let guessed = || needs_type.then(|| guess_type(&record.value));
+        if let Some(content_type) = take_content_type(&mut others).or_else(guessed) {
+            headers.insert(CONTENT_TYPE, content_type);
+        }
+        EventRequest {
+            omitted_headers: record_headers::add(&mut headers, &others),
+            headers,
+            body: record.value.clone(),
+        }
     }
 
-    fn generated_attributes(&self) -> HeaderMap {
-        let id = format!(
-            "{}-{}-{}",
-            self.at.stream_id, self.written_epoch, self.at.offset
-        );
-        let source = format!(
-            "/streams/{}",
-            utf8_percent_encode(self.stream, ENCODED_IN_PATH)
-        );
+    fn line(&self) -> Line {
+        let origin = self.origin();
+        let (_, appended) = self.as_appended();
+        let attribute = |name: &str| decode(appended.as_ref()?.get(name)?.as_bytes().trim_ascii());
+        let offset = Offset::new(self.at.offset);
+        Line {
+            id: attribute("ce-id").unwrap_or_else(|| origin.id()),
+            source: attribute("ce-source").unwrap_or_else(|| origin.source()),
+            position: PositionToken(origin.written_at),
+            record: JsonRecord::new(None, offset, self.append_time_ms, &self.record),
+        }
+    }
+
+    fn origin(&self) -> Origin<'_> {
+        let original = parked_headers::original_of(&self.record, self.stream, self.written_at);
+        let (stream, written_at) = original.unwrap_or((self.stream, self.written_at));
+        Origin { stream, written_at }
+    }
+
+    /// If the record is a valid event in any form, returns it as an append over HTTP would have
+    /// stored it, with its attributes. Otherwise it is returned unchanged.
+    fn as_appended(&self) -> (Cow<'_, pb::Record>, Option<HeaderMap>) {
+        let attributes = appended_attributes(&self.record);
+        if attributes.is_none()
+            && let Some(converted) = from_kafka_binding(&self.record)
+            && let Some(attributes) = appended_attributes(&converted)
+        {
+            return (Cow::Owned(converted), Some(attributes));
+        }
+        (Cow::Borrowed(&self.record), attributes)
+    }
+
+    fn is_tombstone(&self) -> bool {
+        let pb::Record { value, headers, .. } = &self.record;
+        value.is_empty() && headers.iter().any(|it| it.name == TOMBSTONE_HEADER)
+    }
+
+    fn generated_attributes(&self, origin: &Origin<'_>) -> HeaderMap {
+        let event_type = if self.is_tombstone() {
+            "dev.pyramid.tombstone"
+        } else {
+            "dev.pyramid.record"
+        };
         let mut headers = HeaderMap::new();
         set_attribute(&mut headers, "ce-specversion", b"1.0");
-        set_attribute(&mut headers, "ce-id", id.as_bytes());
-        set_attribute(&mut headers, "ce-source", source.as_bytes());
-        set_attribute(&mut headers, "ce-type", b"dev.pyramid.record");
+        set_attribute(&mut headers, "ce-id", origin.id().as_bytes());
+        set_attribute(&mut headers, "ce-source", origin.source().as_bytes());
+        set_attribute(&mut headers, "ce-type", event_type.as_bytes());
         if let Some(time) = timestamp(self.append_time_ms) {
             set_attribute(&mut headers, "ce-time", time.as_bytes());
         }
         headers
-    }
-
-    /// Interprets a response other than 2xx. Only 422 rejects the record.
-    pub(super) fn refusal(
-        &self,
-        address: String,
-        head: &Parts,
-        body: &[u8],
-        now_ms: u64,
-    ) -> Result<PushResult, Error> {
-        let message = body_text(body).replace(char::is_control, " ");
-        let status = status_text(head.status, &message);
-        let delay = head
-            .headers
-            .get(RETRY_AFTER)
-            .and_then(|it| retry_after(it.to_str().ok()?, now_ms));
-        let advice = match (head.status.as_u16(), delay) {
-            (422, _) => {
-                return Ok(PushResult::Rejected(pb::Rejected {
-                    offset: self.at.offset,
-                    reason: message,
-                }));
-            }
-            (429 | 503, _) | (_, Some(_)) => {
-                return Err(Error::NotReady {
-                    address,
-                    status,
-                    message,
-                    retry_after: delay.unwrap_or_default(),
-                });
-            }
-            (300..400, None) => {
-                "the pusher follows no redirect; configure the endpoint's exact path"
-            }
-            (404 | 405, None) => "configure the path of the endpoint, which must accept POST",
-            (413 | 431, None) => TOO_LARGE,
-            (400 | 415, None) => "this is retried; to reject a record, return 422",
-            (_, None) => SEE_LOG,
-        };
-        Err(Error::Failed {
-            address,
-            status,
-            message,
-            advice,
-        })
     }
 }
 
@@ -197,13 +261,14 @@ fn set_attribute(headers: &mut HeaderMap, name: &'static str, value: &[u8]) {
     }
 }
 
-fn content_type(record: &pb::Record) -> Option<HeaderValue> {
-    let header = record.headers.iter().find(|it| {
+/// Removes the first valid content type.
+fn take_content_type(headers: &mut Vec<&pb::Header>) -> Option<HeaderValue> {
+    let index = headers.iter().position(|it| {
         it.name.eq_ignore_ascii_case(CONTENT_TYPE.as_str())
             && it.value.len() <= CONTENT_TYPE_BYTES_MAX
             && check_content_type(&it.value).is_ok()
     })?;
-    HeaderValue::from_bytes(&header.value).ok()
+    HeaderValue::from_bytes(&headers.remove(index).value).ok()
 }
 
 fn guess_type(value: &[u8]) -> HeaderValue {
@@ -226,17 +291,6 @@ fn timestamp(time_ms: u64) -> Option<String> {
     ))
 }
 
-/// Parses a number of seconds or a date.
-fn retry_after(text: &str, now_ms: u64) -> Option<Duration> {
-    let seconds = if !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit()) {
-        text.parse().unwrap_or(u64::MAX)
-    } else {
-        let at = OffsetDateTime::parse(text, &Rfc2822).ok()?.unix_timestamp();
-        u64::try_from(at).ok()?.saturating_sub(now_ms / 1000)
-    };
-    Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -248,9 +302,9 @@ mod tests {
         "ce-specversion: 1.0",
         "ce-type: t",
     ];
+    const POSITION: &str = "pyramid-position: 7:2:9";
 
-    /// Returns the sorted headers of the request for a record.
-    fn sent(key: &'static [u8], value: &'static str, headers: &[&str]) -> Vec<String> {
+    fn event(key: &'static [u8], value: &'static str, headers: &[&str]) -> Event<'static> {
         let headers = headers.iter().map(|line| {
             let (name, value) = line.split_once(": ").unwrap();
             pb::Header {
@@ -258,39 +312,43 @@ mod tests {
                 value: value.to_owned().into(),
             }
         });
-        let event = Event {
+        let at = pb::Position {
+            stream_id: 7,
+            epoch: 3,
+            offset: 9,
+        };
+        Event {
             record: pb::Record {
                 key: key.into(),
                 value: value.into(),
                 headers: headers.collect(),
                 erased: false,
             },
-            at: pb::Position {
-                stream_id: 7,
-                epoch: 3,
-                offset: 9,
-            },
+            at,
             stream: "shop/a b",
-            written_epoch: 2,
+            written_at: pb::Position { epoch: 2, ..at }.try_into().unwrap(),
             append_time_ms: TIME_MS,
-        };
+        }
+    }
+
+    /// Returns the sorted headers of the request for a record.
+    fn sent(key: &'static [u8], value: &'static str, headers: &[&str]) -> Vec<String> {
         let mut lines = Vec::new();
-        for (name, value) in &event.headers() {
+        for (name, value) in &event(key, value, headers).request().headers {
             lines.push(format!("{name}: {}", value.to_str().unwrap()));
         }
         lines.sort();
         lines
     }
 
-    fn event_with(header: &str) -> Vec<&str> {
-        let mut headers = EVENT.to_vec();
-        headers.push(header);
+    fn event_with<'a>(more: &[&'a str]) -> Vec<&'a str> {
+        let mut headers = [&EVENT, more].concat();
         headers.sort_unstable();
         headers
     }
 
     #[test]
-    fn plain_record_gets_only_generated_headers() {
+    fn plain_record_gets_generated_attributes() {
         assert_eq!(
             sent(b"k \xff", "{}", &["authorization: x", "ce-id: 1"]),
             [
@@ -301,36 +359,103 @@ mod tests {
                 "ce-time: 2023-11-14T22:13:20.007Z",
                 "ce-type: dev.pyramid.record",
                 "content-type: application/json",
+                "pyramid-header-authorization: x",
+                "pyramid-header-ce-id: 1",
+                POSITION,
             ]
         );
         assert_eq!(
-            sent(b"", "{", &[]).pop().unwrap(),
+            sent(b"", "{", &[])[5],
             "content-type: application/octet-stream"
         );
     }
 
     #[test]
+    fn tombstone_differs_from_an_empty_value() {
+        assert_eq!(
+            sent(b"", "", &["kafka-tombstone: "])[4..],
+            [
+                "ce-type: dev.pyramid.tombstone",
+                "pyramid-header-kafka-tombstone: ",
+                POSITION
+            ]
+        );
+        assert_eq!(sent(b"", "", &[])[4], "ce-type: dev.pyramid.record");
+    }
+
+    #[test]
     fn appended_event_keeps_its_attributes() {
-        let keyed = event_with("ce-partitionkey: %6b");
-        assert_eq!(sent(b"k", "{}", &keyed), keyed);
-        assert_eq!(sent(b"x", "{}", &keyed), event_with("ce-partitionkey: x"));
+        let key = "ce-partitionkey: %6b";
+        let keyed = event_with(&[key]);
+        assert_eq!(sent(b"k", "{}", &keyed), event_with(&[key, POSITION]));
+        assert_eq!(
+            sent(b"x", "{}", &keyed),
+            event_with(&[
+                "ce-partitionkey: x",
+                "pyramid-header-ce-partitionkey: %6b",
+                POSITION
+            ])
+        );
         let longest = format!("content-type: a/{}", "b".repeat(CONTENT_TYPE_BYTES_MAX - 2));
-        assert_eq!(sent(b"", "", &event_with(&longest)), event_with(&longest));
+        assert_eq!(
+            sent(b"", "", &event_with(&[&longest])),
+            event_with(&[&longest, POSITION])
+        );
         let too_long = format!("{longest}b");
-        for ignored in [
+        for other in [
             "host: x",
             "content-type: application/cloudevents+json",
             too_long.as_str(),
         ] {
-            assert_eq!(sent(b"", "{}", &event_with(ignored)), EVENT);
+            let prefixed = format!("pyramid-header-{other}");
+            assert_eq!(
+                sent(b"", "{}", &event_with(&[other])),
+                event_with(&[&prefixed, POSITION])
+            );
         }
     }
 
     #[test]
+    fn both_modes_of_the_kafka_binding_become_the_same_event() {
+        let json = "content-type: application/json";
+        let expected = event_with(&["ce-partitionkey: k", json, "pyramid-header-a: 1", POSITION]);
+        let binary = [
+            "ce_id: a b",
+            "ce_source: /shop",
+            "ce_specversion: 1.0",
+            "ce_type: t",
+            "a: 1",
+        ];
+        for content_type in [json, "ce_datacontenttype: application/json"] {
+            assert_eq!(
+                sent(b"k", "[1]", &[&binary[..], &[content_type]].concat()),
+                expected
+            );
+        }
+        let value = r#"{"specversion":"1.0","id":"a b","source":"/shop","type":"t","data":[1]}"#;
+        let structured = [
+            "content-type: application/cloudevents+json; charset=UTF-8",
+            "a: 1",
+        ];
+        assert_eq!(sent(b"k", value, &structured), expected);
+        assert_eq!(event(b"k", value, &structured).request().body, "[1]");
+
+        let invalid_time = sent(b"", "", &[&binary[..4], &["ce_time: now"]].concat());
+        assert_eq!(
+            invalid_time,
+            event_with(&["pyramid-encoded-headers: ce_time=now", POSITION])
+        );
+        assert_eq!(sent(b"", "", &binary[1..])[0], "ce-id: 7-2-9");
+    }
+
+    #[test]
     fn invalid_event_is_sent_as_a_plain_record() {
-        let used: usize = event_with("ce-x: ").iter().map(|it| it.len() - 2).sum();
+        let used: usize = event_with(&["ce-x: "]).iter().map(|it| it.len() - 2).sum();
         let longest = format!("ce-x: {}", "x".repeat(ATTRIBUTES_BYTES_MAX - used));
-        assert_eq!(sent(b"", "", &event_with(&longest)), event_with(&longest));
+        assert_eq!(
+            sent(b"", "", &event_with(&[&longest])),
+            event_with(&[&longest, POSITION])
+        );
         let too_long = format!("{longest}x");
         for invalid in [
             "ce-id: 2",
@@ -341,26 +466,50 @@ mod tests {
             "ce-subject:  ",
             too_long.as_str(),
         ] {
-            assert_eq!(sent(b"", "", &event_with(invalid)), sent(b"", "", &[]));
+            let headers = sent(b"", "", &event_with(&[invalid]));
+            assert_eq!(headers[..6], sent(b"", "", &[])[..6]);
+            assert!(headers.contains(&"pyramid-header-ce-type: t".to_owned()));
         }
     }
 
     #[test]
-    fn retry_after_is_seconds_or_a_date_up_to_an_hour() {
-        for (text, seconds) in [
-            ("3600", Some(3600)),
-            ("3601", Some(3600)),
-            ("99999999999999999999999", Some(3600)),
-            ("Tue, 14 Nov 2023 22:15:20 GMT", Some(120)),
-            ("Tue, 14 Nov 2023 22:00:00 GMT", Some(0)),
-            ("-1", None),
-            ("", None),
+    fn parked_copy_has_the_identity_of_its_original() {
+        let copy = sent(
+            b"",
+            "",
+            &["parked-stream: orders", "parked-position: 5:1:4"],
+        );
+        assert_eq!(copy[..2], ["ce-id: 5-1-4", "ce-source: /streams/orders"]);
+        assert_eq!(copy.last().unwrap(), "pyramid-position: 5:1:4");
+        for own in [
+            ["parked-stream: shop/a b", "parked-position: 5:1:4"],
+            ["parked-stream: orders", "parked-position: 7:2:999"],
         ] {
-            assert_eq!(
-                retry_after(text, TIME_MS),
-                seconds.map(Duration::from_secs),
-                "{text}"
-            );
+            assert_eq!(sent(b"", "", &own).last().unwrap(), POSITION);
         }
+    }
+
+    #[test]
+    fn batch_has_one_line_per_record() {
+        let kafka = [
+            "ce_id: a b",
+            "ce_source: /",
+            "ce_specversion: 1.0",
+            "ce_type: t",
+        ];
+        let events = [event(b"\xff", "a\nb", &[]), event(b"", "", &kafka)];
+        let body = batch_request(&events).unwrap().body;
+        let lines: Vec<_> = str::from_utf8(&body).unwrap().lines().collect();
+        assert_eq!(
+            lines[0],
+            concat!(
+                r#"{"id":"7-2-9","source":"/streams/shop/a%20b","position":"7:2:9","offset":9,"#,
+                r#""time_ms":1700000000007,"key_base64":"/w==","value":"a\nb","headers":[]}"#
+            )
+        );
+        assert!(
+            lines[1].starts_with(r#"{"id":"a b","source":"/","#),
+            "{lines:?}"
+        );
     }
 }

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER};
-use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RETRY_AFTER};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -27,8 +27,10 @@ use pyramid_runtime::net::{Connect, Connection};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::refusal::{Refusal, status_text};
 use super::{
-    DisconnectCounter, Error, HealthCheck, InvalidTarget, SEE_LOG, TOO_LARGE, Target, root_cause,
+    DisconnectCounter, Error, FixedHeaders, HealthCheck, InvalidTarget, SEE_LOG, TOO_LARGE, Target,
+    response_with, root_cause,
 };
 use crate::application::negotiation::{REASON_BYTES_MAX, truncate_reason};
 
@@ -49,6 +51,7 @@ pub(crate) struct HttpClient {
     /// It follows no redirect and uses no proxy.
     client: Client<Connector, Full<Bytes>>,
     uri: Uri,
+    headers: FixedHeaders,
     health_check: Option<HealthCheck>,
     connector: Connector,
     counter: DisconnectCounter,
@@ -137,6 +140,7 @@ impl HttpClient {
         Ok(Self {
             client,
             uri: target.to_string().parse().map_err(|_| InvalidTarget)?,
+            headers: target.headers.clone(),
             health_check: target.health_check.clone(),
             connector,
             counter,
@@ -148,26 +152,43 @@ impl HttpClient {
         self.uri.to_string()
     }
 
-    /// Posts one event, and returns as soon as the status has arrived.
+    /// Posts events. Returns `None` once a 2xx response has ended, because a server may send the
+    /// status before it does the work.
     pub(super) async fn post(
         &self,
         mut headers: HeaderMap,
         body: Bytes,
         deadline: Duration,
-    ) -> Result<Response<Incoming>, Error> {
+    ) -> Result<Option<Refusal>, Error> {
         // Some servers require the length of an empty body too.
         headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
-        let mut request = self.request(body);
-        *request.headers_mut() = headers;
-        let result = timeout(deadline, self.client.request(request))
-            .await
-            .map_err(|_| Error::RequestTimeout {
-                address: self.url(),
-                deadline,
-            })?
-            .map_err(|error| classify(&self.uri, &error));
+        let ends_at = Instant::now() + deadline;
+        let timed_out = |_| Error::RequestTimeout {
+            address: self.url(),
+            deadline,
+        };
+        let result = timeout_at(ends_at, self.client.request(self.request(headers, body))).await;
+        let result = result.map_err(timed_out)?;
+        let result = result.map_err(|error| classify(&self.uri, &error));
         self.set_unreachable(matches!(result, Err(Error::Unreachable { .. })));
-        result
+        let (head, body) = result?.into_parts();
+        if head.status.is_success() {
+            let result = timeout_at(ends_at, discard(body))
+                .await
+                .map_err(timed_out)?;
+            result.map_err(|error| classify(&self.uri, &error))?;
+            return Ok(None);
+        }
+        let header = |name| head.headers.get(name)?.to_str().ok();
+        let message = match header(LOCATION).filter(|_| head.status.is_redirection()) {
+            Some(location) => self.body_text(format!("to {location}").as_bytes()),
+            None => self.body_text(&read_excerpt(body).await),
+        };
+        Ok(Some(Refusal {
+            status: head.status,
+            message,
+            retry_after: header(RETRY_AFTER).map(str::to_owned),
+        }))
     }
 
     /// Checks that the endpoint accepts connections and passes its health check, if it has one. Its
@@ -201,11 +222,14 @@ impl HttpClient {
         let mut request = Request::new(Full::<Bytes>::default());
         *request.uri_mut() = check.uri.clone();
         *request.headers_mut() = check.headers.clone();
+        if *check.address == *self.connector.address {
+            self.headers.add_to(request.headers_mut());
+        }
         let response = client.request(request).await;
         let (head, body) = response
             .map_err(|error| classify(&check.uri, &error))?
             .into_parts();
-        let message = body_text(&read_excerpt(body).await);
+        let message = self.body_text(&read_excerpt(body).await);
         if head.status.is_success() || head.status.is_redirection() {
             return Ok(());
         }
@@ -225,21 +249,31 @@ impl HttpClient {
         }
     }
 
-    fn request(&self, body: Bytes) -> Request<Full<Bytes>> {
+    fn request(&self, mut headers: HeaderMap, body: Bytes) -> Request<Full<Bytes>> {
+        self.headers.add_to(&mut headers);
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.uri.clone();
+        *request.headers_mut() = headers;
         request
     }
 
+    /// Formats a body as one short line without secrets.
+    fn body_text(&self, body: &[u8]) -> String {
+        let text = self.headers.redact(&String::from_utf8_lossy(body));
+        let words: Vec<_> = text.split_whitespace().collect();
+        if words.is_empty() {
+            "no body".to_owned()
+        } else {
+            truncate_reason(words.join(" ").replace(char::is_control, " "))
+        }
+    }
+
     pub(super) async fn push(&self, body: Bytes) -> Result<pb::PushResponse, Error> {
-        let mut request = self.request(body);
-        request
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        request
-            .headers_mut()
-            .insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        headers.insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
+        let request = self.request(headers, body);
         let response = self
             .client
             .request(request)
@@ -266,11 +300,14 @@ impl HttpClient {
             .get(RETRY_AFTER)
             .and_then(|value| value.to_str().ok());
         match interpret(head.status, retry_after, &body) {
-            Ok(result) => Ok(pb::PushResponse {
-                result: Some(result),
-            }),
+            Ok(mut result) => {
+                if let PushResult::Rejected(rejected) = &mut result {
+                    rejected.reason = self.headers.redact(&rejected.reason);
+                }
+                Ok(response_with(result))
+            }
             Err(advice) => {
-                let message = body_text(&body);
+                let message = self.body_text(&body);
                 let address = self.uri.to_string();
                 let status = status_text(head.status, &message);
                 Err(Error::Failed {
@@ -313,7 +350,7 @@ fn classify(uri: &Uri, error: &(dyn std::error::Error + 'static)) -> Error {
 }
 
 /// Returns the start of a body, which may be huge, slow or broken.
-pub(super) async fn read_excerpt(mut frames: Incoming) -> Vec<u8> {
+async fn read_excerpt(mut frames: Incoming) -> Vec<u8> {
     let deadline = Instant::now() + EXCERPT_TIMEOUT;
     let mut body = Vec::new();
     while body.len() < RESPONSE_BYTES_MAX
@@ -324,27 +361,10 @@ pub(super) async fn read_excerpt(mut frames: Incoming) -> Vec<u8> {
     body
 }
 
-/// Formats a body as one short line.
-pub(super) fn body_text(body: &[u8]) -> String {
-    let text = String::from_utf8_lossy(body);
-    let words: Vec<_> = text.split_whitespace().collect();
-    if words.is_empty() {
-        "no body".to_owned()
-    } else {
-        truncate_reason(words.join(" "))
-    }
-}
-
-/// Formats a status, without its name if the body repeats it.
-pub(super) fn status_text(status: StatusCode, body: &str) -> String {
-    let is_repeated = status
-        .canonical_reason()
-        .is_some_and(|name| body.starts_with(name));
-    if is_repeated {
-        status.as_str().to_owned()
-    } else {
-        status.to_string()
-    }
+/// Reads a body to its end.
+async fn discard(mut frames: Incoming) -> Result<(), hyper::Error> {
+    while frames.frame().await.transpose()?.is_some() {}
+    Ok(())
 }
 
 /// Returns the result that a response stands for, or else advice for the application's developer.
@@ -494,15 +514,6 @@ mod tests {
             |body: &str| interpret(StatusCode::CONFLICT, None, body.as_bytes()).unwrap_err();
         assert!(advice(r#"{"position": "renamed"}"#).ends_with("#rename-a-subscription"));
         assert!(advice(r#"{"position": "other"}"#).starts_with("return 409"));
-    }
-
-    #[test]
-    fn name_of_a_status_is_not_repeated() {
-        let text = |body| status_text(StatusCode::INTERNAL_SERVER_ERROR, body);
-        assert_eq!(
-            ["Internal Server Error", "no table"].map(text),
-            ["500", "500 Internal Server Error"]
-        );
     }
 
     #[test]

@@ -110,6 +110,13 @@ pub(super) fn compare(push: &pb::PushRequest, stored: Option<pb::Position>) -> O
     (stored == push.next).then_some(PushResult::Accepted(pb::Accepted { next: stored }))
 }
 
+/// Returns the epoch in which the record at `offset` was written, given the `epochs` that the Writer
+/// has returned with a position at or before it.
+pub(super) fn written_epoch(epochs: &[pb::WrittenEpoch], offset: u64) -> Option<u64> {
+    let written = epochs.iter().rfind(|it| it.base_offset <= offset);
+    written.map(|it| it.epoch)
+}
+
 /// Returns the error for a push that was built before a replay, a recovery or a new stream.
 pub(super) fn outdated() -> Error {
     Error::Writer("the stream or the subscription has changed, reading again".to_owned())

@@ -32,6 +32,8 @@ pub(super) struct Inputs<'a> {
     pub(super) open_gate: Option<(StreamId, u64)>,
     /// Whether a stream is waiting for memory to read into.
     pub(super) is_memory_contended: bool,
+    /// Whether an at-least-once endpoint gets each push in one request. This never changes.
+    pub(super) posts_batches: bool,
     /// The limits that the application and the free memory set for the next push.
     pub(super) push_records_max: u64,
     pub(super) push_bytes_max: usize,
@@ -181,11 +183,36 @@ pub(super) enum Slot {
     },
 }
 
-/// The application's rejection of its next record.
+/// The decision that the application's next record is parked, or else halts the delivery.
 #[derive(Debug)]
 pub(super) struct Rejection {
     pub(super) at: Position,
     pub(super) reason: String,
+    pub(super) cause: RejectionCause,
+    /// The epoch that the copy names. If the record has an event id, the executor replaces it with
+    /// the epoch in that id.
+    pub(super) named_epoch: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RejectionCause {
+    /// The application has rejected the record.
+    Response,
+    /// An endpoint has failed on it for too long. That may be an outage, so it never causes a halt.
+    Timer,
+    /// An administrator wants it parked, so the limit in a row does not apply.
+    Skip,
+}
+
+impl Rejection {
+    pub(super) fn new(at: Position, cause: RejectionCause, reason: String) -> Self {
+        Self {
+            at,
+            reason,
+            cause,
+            named_epoch: at.epoch,
+        }
+    }
 }
 
 /// The decision that needs the leader's view of the stream.

@@ -31,7 +31,7 @@ impl ArchiveGoal {
         let position = pb::Position {
             stream_id: appended.stream_id,
             epoch: appended.epoch,
-            // Only the duplicate of a producer lacks its offsets.
+            // The Writer always sets the offset. Without one, the goal is never reached.
             offset: appended.next_offset.unwrap_or(u64::MAX),
         };
         Self { stream, position }

@@ -14,13 +14,13 @@ use crate::application::ApplicationClient;
 use crate::application::negotiation::StreamView;
 use crate::application::store_pacer::StorePacer;
 use crate::config::Timing;
+use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
 use crate::memory::PushBudget;
 use crate::metrics::Metrics;
 use crate::read::shared::SharedReads;
 use crate::read::stream::STALL_TIMEOUT;
 use crate::status::StatusBoard;
-use crate::status::fault_log::FaultLog;
 
 /// The clients, limits and outputs of one subscription.
 pub(crate) struct WorkerContext {

@@ -32,6 +32,9 @@ const ARCHIVE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Durati
 /// A longer wait for the archive is reported, and then repeated.
 const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// The memory that a small record takes as an event and as a line, while its batch is posted.
+const BATCH_RECORD_BYTES: usize = 400;
+
 /// Performs the actions of one delivery.
 pub(super) struct Executor {
     shared: Arc<WorkerContext>,
@@ -42,7 +45,8 @@ pub(super) struct Executor {
     retry_slot: Option<OwnedSemaphorePermit>,
     /// The memory for the next push with records.
     reservation: Option<PushReservation>,
-    /// These two are only kept for the action that directly follows their acquisition.
+    /// These three are only kept for the action that directly follows their acquisition.
+    turn: Option<OwnedSemaphorePermit>,
     push_slot: Option<OwnedSemaphorePermit>,
     park_slot: Option<Reservation>,
 }
@@ -61,6 +65,7 @@ impl Executor {
             adapter: adapter.map(Box::new),
             retry_slot: None,
             reservation: None,
+            turn: None,
             push_slot: None,
             park_slot: None,
         }
@@ -75,6 +80,7 @@ impl Executor {
     ) -> Option<Event> {
         let is_send = matches!(action, Action::Send { .. });
         let is_park = matches!(action, Action::Park(..));
+        let turn = self.turn.take().filter(|_| is_send);
         let push_slot = self.push_slot.take().filter(|_| is_send);
         let _park_slot = self.park_slot.take().filter(|_| is_park);
         let event = match action {
@@ -93,10 +99,7 @@ impl Executor {
                 return None;
             }
             Action::Reserve(push) => Event::Reserved(self.reserve(push).await?),
-            Action::Acquire(slot) => {
-                self.acquire(&slot).await;
-                Event::Acquired(slot)
-            }
+            Action::Acquire(slot) => self.acquire(slot).await,
             Action::Send {
                 request,
                 summary,
@@ -116,8 +119,9 @@ impl Executor {
                     return push.map(Event::Pushed);
                 }
                 // A single record may get extra time, but it must not hold a slot for that long.
+                // It keeps its turn, so the retry slots must still bound how many of those it can take.
                 drop(push_slot);
-                self.retry_slot = None;
+                self.retry_slot.take_if(|_| turn.is_none());
                 Event::Pushed(sending.await?)
             }
             Action::Park(rejection, request) => {
@@ -159,6 +163,7 @@ impl Executor {
 
     /// Stores the last position of a shard that stops. Returns whether that was accepted.
     pub(super) async fn store(&mut self, stored: Position, next: Position) -> bool {
+        self.turn = None;
         self.push_slot = None;
         Box::pin(self.group.store(stored, next)).await
     }
@@ -187,6 +192,14 @@ impl Executor {
         }
     }
 
+    /// Returns the number of records of a push for which there is memory.
+    pub(super) fn push_records_max(&self) -> u64 {
+        if !self.group.application.posts_batches() {
+            return u64::MAX;
+        }
+        (self.push_bytes_max() / BATCH_RECORD_BYTES).max(1) as u64
+    }
+
     pub(super) fn release_unneeded(&mut self, delivery: &Delivery) {
         self.retry_slot.take_if(|_| !delivery.needs_retry_slot());
         self.reservation.take_if(|_| !delivery.needs_reservation());
@@ -195,7 +208,11 @@ impl Executor {
     /// Returns the push if its memory is available at once. A push that waited would keep its
     /// records in memory even after the buffer has released them.
     async fn reserve(&mut self, push: Push) -> Option<Push> {
-        let bytes = push.content.batches.iter().map(Bytes::len).sum();
+        let mut bytes: usize = push.content.batches.iter().map(Bytes::len).sum();
+        if self.group.application.posts_batches() {
+            let records = usize::try_from(push.content.records).unwrap_or(usize::MAX);
+            bytes = bytes.max(records.saturating_mul(BATCH_RECORD_BYTES));
+        }
         let is_retry = self.has_retry_slot();
         let budget = &self.shared.push_budget;
         let held = self.reservation.take().filter(|held| held.bytes >= bytes);
@@ -208,20 +225,36 @@ impl Executor {
         None
     }
 
-    async fn acquire(&mut self, slot: &Slot) {
+    async fn acquire(&mut self, mut slot: Slot) -> Event {
         let shared = &self.shared;
         // The semaphores are never closed.
-        match slot {
+        match &mut slot {
             Slot::Retry => {
                 self.retry_slot = Arc::clone(&shared.retry_slots).acquire_owned().await.ok();
             }
-            Slot::Push(_) => {
+            Slot::Push(push) => {
+                let turn = self
+                    .group
+                    .application
+                    .wait_for_turn(push.content.records)
+                    .await;
                 self.push_slot = Arc::clone(&shared.push_slots).acquire_owned().await.ok();
+                self.turn = turn;
             }
-            Slot::Park { record_bytes, .. } => {
+            Slot::Park {
+                rejection,
+                record_bytes,
+            } => {
+                if let Some(adapter) = &self.adapter {
+                    match Box::pin(adapter.written_epoch(rejection.at)).await {
+                        Ok(epoch) => rejection.named_epoch = epoch,
+                        Err(error) => return Event::Failed(error.to_string().into()),
+                    }
+                }
                 self.park_slot = Some(shared.push_budget.reserve_parking(*record_bytes).await);
             }
         }
+        Event::Acquired(slot)
     }
 
     /// Appends with the pusher's identity to the subscription's Writer.
@@ -283,9 +316,9 @@ async fn send(
     let started_at = Instant::now();
     if let Some(adapter) = adapter {
         // Only the requests show the endpoint's health, because the Writer answers the rest.
-        let observe = |result: &SendResult| {
+        let observe = |result: &SendResult, records| {
             shared.application_health.record_push(result);
-            shared.metrics.pushed_records.inc();
+            shared.metrics.pushed_records.inc_by(records);
         };
         let result = Box::pin(adapter.push(request, limit, &observe)).await;
         return Some(FinishedPush {

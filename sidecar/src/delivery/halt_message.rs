@@ -7,6 +7,7 @@ use pyramid_telemetry::terminal::shell_quote;
 
 use crate::application::negotiation::StreamView;
 use crate::delivery::halt::{HaltContext, HaltReason};
+use crate::delivery::parking::MANUAL_PARKING_REASON;
 use crate::delivery::resolver::ShardFault;
 use crate::subscribed_stream::SubscribedStream;
 
@@ -53,16 +54,18 @@ pub(crate) fn halt_message(
 }
 
 /// Returns the message for a single record that fails with `error`, of at most
-/// [`MESSAGE_BYTES_MAX`] bytes.
+/// [`MESSAGE_BYTES_MAX`] bytes. If the subscription `can_park`, the advised skip keeps a copy.
 pub(crate) fn failing_record_message(
     key: &SubscribedStream,
     offset: Offset,
     error: &str,
+    can_park: bool,
 ) -> String {
+    let park = if can_park { " --park" } else { "" };
     let commands = fit_names(key, |name, stream| {
         format!(
             "; if the record is the cause, run {}",
-            skip_command(name, stream, offset)
+            skip_command(name, stream, offset, park)
         )
     });
     format!(
@@ -106,6 +109,9 @@ fn cause(halt: &HaltReason) -> String {
         HaltReason::AheadOfStream { stored, next } => {
             format!("the application is at {stored}, but the stream ends at {next}")
         }
+        HaltReason::Rejected { offset, reason, .. } if reason == MANUAL_PARKING_REASON => {
+            format!("a skip asks to park the record at offset {offset}")
+        }
         HaltReason::Rejected { offset, reason, .. } => {
             format!("the application rejected the record at offset {offset}: {reason}")
         }
@@ -134,8 +140,11 @@ fn stream_flag(stream: &str) -> String {
     format!(" --stream{separator}{}", shell_quote(stream))
 }
 
-fn skip_command(subscription: &str, stream: &str, offset: Offset) -> String {
-    let flags = format!("{} --offset {offset} --reason TEXT", stream_flag(stream));
+fn skip_command(subscription: &str, stream: &str, offset: Offset, flag: &str) -> String {
+    let flags = format!(
+        "{} --offset {offset}{flag} --reason TEXT",
+        stream_flag(stream)
+    );
     format!(
         "{}, with --to for a range",
         command("skip", subscription, &flags)
@@ -169,7 +178,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         HaltReason::Rejected {
             offset, ref key, ..
         } => {
-            let skip = skip_command(subscription, stream, offset) + key_advice(key).as_str();
+            let skip = skip_command(subscription, stream, offset, "") + key_advice(key).as_str();
             let retry = command("retry", subscription, "");
             return format!("; fix the cause and run {retry}, or run {skip}");
         }
@@ -342,7 +351,8 @@ mod tests {
     #[test]
     fn skip_command_survives_a_long_error() {
         let key = SubscribedStream::whole("s", "a");
-        let message = failing_record_message(&key, Offset::new(4), &"e".repeat(MESSAGE_BYTES_MAX));
+        let message =
+            failing_record_message(&key, Offset::new(4), &"e".repeat(MESSAGE_BYTES_MAX), false);
         assert_eq!(message.len(), MESSAGE_BYTES_MAX);
         assert!(message.ends_with(&format!("run `pyramid sub skip s --stream a {SKIP_END}")));
     }

@@ -24,7 +24,7 @@ use self::status::{Activity, Progress};
 use super::action::{Action, Effect, Event, Inputs, Purpose, Rejection, Signals, Slot};
 use super::claims::Claims;
 use super::halt::{Halt, HaltReason};
-use super::parking::OmissionTracker;
+use super::parking::{FailureTimer, OmissionTracker};
 use super::position_checks::CheckCause;
 use super::retry_delays::RetryDelays;
 use super::settings::StreamSettings;
@@ -60,6 +60,7 @@ pub(super) struct Delivery {
     /// The settings and signals that the delivery has acted on.
     settings: Arc<StreamSettings>,
     signals: Signals,
+    posts_batches: bool,
     phase: Phase,
     /// The action that continues the last event. It is dropped if the configuration changes or the
     /// lease is lost, so it must be safe to start again from the phase alone.
@@ -124,6 +125,8 @@ struct Failures {
     /// When the application started to fail, and whether it has done so for the [`FAILING_TIME`].
     failing_since: Option<Instant>,
     keeps_failing: bool,
+    /// The part of that time for which an endpoint may have failed because of its next record.
+    record_timer: FailureTimer,
     /// The rest of the [`RECOVERY_PUSHES`].
     recovery_pushes: u32,
     /// Whether a push has timed out, so that the next one needs a retry slot.
@@ -140,6 +143,7 @@ impl Failures {
         has_failed_request: false,
         failing_since: None,
         keeps_failing: false,
+        record_timer: FailureTimer::new(),
         recovery_pushes: 0,
         has_timed_out: false,
         disconnected_at: [None; 2],
@@ -161,6 +165,7 @@ impl Delivery {
             key,
             settings: Arc::clone(&inputs.settings),
             signals: inputs.signals,
+            posts_batches: inputs.posts_batches,
             phase: Phase::Locating,
             follow_up: None,
             needs_check: Some(CheckCause::Event),
@@ -330,6 +335,11 @@ impl Delivery {
 
     fn is_at_least_once(&self) -> bool {
         self.settings.at_least_once.is_some()
+    }
+
+    /// Returns whether each record of a push has a request, and a timeout, of its own.
+    fn posts_single_records(&self) -> bool {
+        self.is_at_least_once() && !self.posts_batches
     }
 
     fn has_siblings(&self) -> bool {

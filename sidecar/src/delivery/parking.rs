@@ -4,14 +4,18 @@
 //! the record. A crash in between parks the record again, with the same `parked-position`.
 //! With `archived_only`, it also waits until the copy is archived.
 
+use std::time::Duration;
+
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_protocol::{Offset, Position, PositionToken, Records};
+use tokio::time::Instant;
 
 use super::archive::{ArchiveGoal, ArchiveOutcome};
+use crate::parked_headers;
 use crate::subscribed_stream::SubscribedStream;
 
-/// The header with a parked record's source position. It also marks the record as a copy.
-const POSITION_HEADER: &str = "parked-position";
+/// The reason in the copy of a record that a skip has parked.
+pub(crate) const MANUAL_PARKING_REASON: &str = "parked by a skip";
 
 /// The stream to which the rejected records of one stream are copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,13 +23,18 @@ pub(crate) struct ParkingTarget {
     pub(crate) stream: String,
     /// The number of records that may be parked since the last accepted one.
     pub(crate) in_a_row_max: u32,
+    /// The time after which a record that keeps failing at an endpoint is parked, if ever.
+    pub(crate) after: Option<Duration>,
     /// The reason why the Writer does not allow parking for this stream.
     pub(crate) refusal: Option<String>,
 }
 
-/// The reason why a rejected record halts its stream although parking is configured.
+/// The reason why a record is not parked although the subscription asks for it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotParked {
+    /// A skip asks for parking, but the subscription does not.
+    #[error("the subscription has no parking stream; set onReject.parkTo or --park-to")]
+    NoTarget,
     /// The assignment or the append was refused.
     #[error("the Writer refused: {0}")]
     Refused(String),
@@ -53,6 +62,17 @@ pub(crate) struct RejectedRecord<'a> {
 }
 
 impl ParkingTarget {
+    /// Checks that a record may be parked after `in_a_row` others.
+    pub(crate) fn check(&self, in_a_row: u32) -> Result<(), NotParked> {
+        if let Some(refusal) = &self.refusal {
+            return Err(NotParked::Refused(refusal.clone()));
+        }
+        if in_a_row >= self.in_a_row_max {
+            return Err(NotParked::TooMany(self.in_a_row_max));
+        }
+        Ok(())
+    }
+
     /// Returns the append that parks a record, after `in_a_row` others were parked.
     pub(crate) fn request(
         &self,
@@ -65,24 +85,15 @@ impl ParkingTarget {
             mut record,
             reason,
         } = rejected;
-        if let Some(refusal) = &self.refusal {
-            return Err(NotParked::Refused(refusal.clone()));
-        }
-        if in_a_row >= self.in_a_row_max {
-            return Err(NotParked::TooMany(self.in_a_row_max));
-        }
-        if record
-            .headers
-            .iter()
-            .any(|header| header.name == POSITION_HEADER)
-        {
+        self.check(in_a_row)?;
+        if parked_headers::original_of(&record, key.cursor.stream.as_str(), at).is_some() {
             return Err(NotParked::AlreadyParked);
         }
         let headers = [
-            ("parked-stream", key.cursor.stream.to_string()),
-            (POSITION_HEADER, PositionToken(at).to_string()),
-            ("parked-subscription", key.subscription.to_string()),
-            ("parked-reason", reason.to_owned()),
+            (parked_headers::STREAM, key.cursor.stream.to_string()),
+            (parked_headers::POSITION, PositionToken(at).to_string()),
+            (parked_headers::SUBSCRIPTION, key.subscription.to_string()),
+            (parked_headers::REASON, reason.to_owned()),
         ];
         let header = |(name, value): (&str, String)| pb::Header {
             name: name.to_owned(),
@@ -112,6 +123,40 @@ pub(crate) fn is_permanent(refusal: &Refusal) -> bool {
         Reason::Invalid,
     ];
     refusal.effect() == Effect::NoEffect && !refusal.retry && permanent.contains(&refusal.reason())
+}
+
+/// Measures for how long an endpoint has failed on one record. Only the time between two failures
+/// in a row that the record may have caused is counted, so an outage adds nothing.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FailureTimer {
+    record: Option<Position>,
+    total: Duration,
+    failed_at: Option<Instant>,
+}
+
+impl FailureTimer {
+    pub(crate) const fn new() -> Self {
+        Self {
+            record: None,
+            total: Duration::ZERO,
+            failed_at: None,
+        }
+    }
+
+    /// Records a failure that the record may have caused, and returns its total time.
+    pub(crate) fn record(&mut self, record: Position, now: Instant) -> Duration {
+        if self.record != Some(record) {
+            *self = Self::new();
+            self.record = Some(record);
+        }
+        self.total += now - self.failed_at.replace(now).unwrap_or(now);
+        self.total
+    }
+
+    /// Records a failure with another cause.
+    pub(crate) fn pause(&mut self) {
+        self.failed_at = None;
+    }
 }
 
 /// A number of records that were parked since the last accepted one, and the position after them.
@@ -296,6 +341,7 @@ mod tests {
         let target = ParkingTarget {
             stream: "p".to_owned(),
             in_a_row_max: 3,
+            after: None,
             refusal: None,
         };
         let key = SubscribedStream::whole("s", "a");
@@ -318,11 +364,29 @@ mod tests {
     }
 
     #[test]
-    fn copy_is_not_parked_again() {
-        assert_eq!(
-            park(record(1, &["parked-position"]), 0),
-            Err(NotParked::AlreadyParked)
-        );
+    fn outage_and_other_records_add_no_failure_time() {
+        let start = Instant::now();
+        let mut timer = FailureTimer::new();
+        let fail = |timer: &mut FailureTimer, offset, seconds| {
+            let now = start + Duration::from_secs(seconds);
+            timer.record(at(offset), now).as_secs()
+        };
+        assert_eq!([fail(&mut timer, 4, 1), fail(&mut timer, 4, 3)], [0, 2]);
+        timer.pause();
+        assert_eq!([fail(&mut timer, 4, 90), fail(&mut timer, 4, 91)], [2, 3]);
+        assert_eq!(fail(&mut timer, 5, 92), 0);
+    }
+
+    #[test]
+    fn copy_is_parked_again_only_in_its_source() {
+        let copy = |stream: &'static str, position: &'static str| {
+            let mut record = record(1, &["parked-stream", "parked-position"]);
+            record.headers[0].value = stream.into();
+            record.headers[1].value = position.into();
+            park(record, 0).map(drop)
+        };
+        assert_eq!(copy("b", "8:1:0"), Err(NotParked::AlreadyParked));
+        assert_eq!(copy("a", "7:1:0"), Ok(()));
     }
 
     #[test]

@@ -80,6 +80,8 @@ impl StreamSettings {
             parking: assignment.parking.as_ref().map(|parking| ParkingTarget {
                 stream: parking.stream.clone(),
                 in_a_row_max: parking.max_in_a_row,
+                after: (parking.after_ms > 0)
+                    .then(|| Duration::from_millis(parking.after_ms.into())),
                 refusal: Some(assigned.parking_refusal.clone()).filter(|text| !text.is_empty()),
             }),
             parked: up_to.map(|up_to| ParkedRun {

@@ -491,6 +491,7 @@ impl GroupClient {
         shard: Shard,
         stream_id: StreamId,
     ) -> Result<Reply, cursor_request::Error> {
+        let _turn = self.application.wait_for_turn(0).await;
         let _slot = self.shared.push_slots.acquire().await;
         let key = self.key.with_shard(shard);
         let push_timeout = self.settings.borrow().push_timeout;
@@ -501,6 +502,7 @@ impl GroupClient {
     }
 
     async fn send(&self, request: pb::PushRequest) -> Result<Reply, RequestError> {
+        let _turn = self.application.wait_for_turn(0).await;
         let _slot = self.shared.push_slots.acquire().await;
         let push_timeout = self.settings.borrow().push_timeout;
         let result = cursor_request::send(&self.application, request, push_timeout).await;

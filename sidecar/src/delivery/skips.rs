@@ -11,12 +11,21 @@ use pyramid_protocol::{Offset, Position};
 /// the same offset can be another record after a recovery or in a recreated stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Skips {
-    /// The position of the first record of each range, and the offset after its last one.
-    ranges: Vec<(Position, Offset)>,
+    ranges: Vec<SkippedRange>,
     /// The ranges in which only the records with one key are skipped.
-    key_ranges: Vec<(Position, Offset, Bytes)>,
+    key_ranges: Vec<(SkippedRange, Bytes)>,
     /// Ranges of halted positions, each with the position at which the application continues.
     moves: Vec<(Position, Offset, Position)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct SkippedRange {
+    /// The position of the first record.
+    at: Position,
+    /// The offset after the last record.
+    end: Offset,
+    /// Whether each record is parked before it is left out.
+    parks: bool,
 }
 
 impl Skips {
@@ -28,9 +37,11 @@ impl Skips {
                 continue;
             };
             let end = Offset::new(skip.end_offset());
+            let parks = skip.park;
+            let range = SkippedRange { at, end, parks };
             match skip.resume_at.map(Position::try_from) {
-                None if skip.key.is_empty() => parsed.ranges.push((at, end)),
-                None => parsed.key_ranges.push((at, end, skip.key.clone())),
+                None if skip.key.is_empty() => parsed.ranges.push(range),
+                None => parsed.key_ranges.push((range, skip.key.clone())),
                 Some(Ok(to)) => parsed.moves.push((at, end, to)),
                 Some(Err(_invalid)) => {}
             }
@@ -46,18 +57,16 @@ impl Skips {
         first_run: impl Fn(&[u8], Range<Offset>) -> Option<Range<Offset>>,
     ) -> Self {
         let mut ranges = self.ranges.clone();
-        for (at, end, key) in &self.key_ranges {
+        for &(SkippedRange { at, end, parks }, ref key) in &self.key_ranges {
             if at.stream_id == first.stream_id
-                && first.offset < *end
-                && let Some(run) = first_run(key, at.offset.max(first.offset)..*end)
+                && first.offset < end
+                && let Some(Range { start, end }) = first_run(key, at.offset.max(first.offset)..end)
             {
-                ranges.push((
-                    Position {
-                        offset: run.start,
-                        ..*at
-                    },
-                    run.end,
-                ));
+                let at = Position {
+                    offset: start,
+                    ..at
+                };
+                ranges.push(SkippedRange { at, end, parks });
             }
         }
         Self {
@@ -66,14 +75,25 @@ impl Skips {
         }
     }
 
-    /// Returns the end of the skip that contains the record at `record`, if there is one.
+    /// Returns the end of the skip that leaves out the record at `record` without a copy, if there is
+    /// one.
     pub(crate) fn end_of(&self, record: Position) -> Option<Offset> {
+        let plain = self.containing(record).filter(|it| !it.parks);
+        plain.map(|it| it.end).max()
+    }
+
+    /// Returns whether a skip asks to park the record at `record`.
+    pub(crate) fn parks(&self, record: Position) -> bool {
+        self.containing(record).any(|it| it.parks)
+    }
+
+    fn containing(&self, record: Position) -> impl Iterator<Item = &SkippedRange> {
         self.ranges
             .iter()
-            .filter(|(at, _)| (at.stream_id, at.epoch) == (record.stream_id, record.epoch))
-            .filter(|(at, end)| (at.offset..*end).contains(&record.offset))
-            .map(|(_, end)| *end)
-            .max()
+            .filter(move |SkippedRange { at, end, .. }| {
+                (at.stream_id, at.epoch) == (record.stream_id, record.epoch)
+                    && (at.offset..*end).contains(&record.offset)
+            })
     }
 
     /// Returns how many offsets a push that starts at `first` may span without containing a record
@@ -85,9 +105,9 @@ impl Skips {
     pub(crate) fn offsets_max(&self, first: Position) -> u64 {
         self.ranges
             .iter()
-            .filter(|(at, _)| at.stream_id == first.stream_id && at.epoch <= first.epoch)
-            .filter(|(_, end)| first.offset < *end)
-            .map(|(at, _)| at.offset.get().saturating_sub(first.offset.get()))
+            .filter(|it| it.at.stream_id == first.stream_id && it.at.epoch <= first.epoch)
+            .filter(|it| first.offset < it.end)
+            .map(|it| it.at.offset.get().saturating_sub(first.offset.get()))
             .min()
             .unwrap_or(u64::MAX)
     }
@@ -95,7 +115,7 @@ impl Skips {
     /// Returns whether a skip for one of these offsets, in any epoch, was added since `before`.
     pub(crate) fn has_new_skip(&self, before: &Self, offsets: &Range<Offset>) -> bool {
         let overlaps =
-            |at: &Position, end: &Offset| at.offset.max(offsets.start) < offsets.end.min(*end);
+            |it: &SkippedRange| it.at.offset.max(offsets.start) < offsets.end.min(it.end);
         let mut new = self
             .ranges
             .iter()
@@ -104,7 +124,7 @@ impl Skips {
             .key_ranges
             .iter()
             .filter(|range| !before.key_ranges.contains(range));
-        new.any(|(at, end)| overlaps(at, end)) || by_key.any(|(at, end, _)| overlaps(at, end))
+        new.any(overlaps) || by_key.any(|(range, _)| overlaps(range))
     }
 
     /// Returns whether a move was added since `before`.
@@ -194,6 +214,21 @@ mod tests {
             let found = (skips.end_of(first), skips.offsets_max(first));
             assert_eq!(found, (end.map(Offset::new), offsets_max), "{first}");
         }
+    }
+
+    #[test]
+    fn skip_that_parks_leaves_out_nothing_by_itself() {
+        let parked = pb::Skip {
+            to_offset: 13,
+            park: true,
+            ..skip(wire(7, 2, 10), None)
+        };
+        let skips = Skips::from_assignment(&[parked, skip(wire(7, 2, 12), None)]);
+        let parks = |offset| skips.parks(position(7, 2, offset));
+        assert_eq!([9, 10, 12, 13].map(parks), [false, true, true, false]);
+        let end = |offset| skips.end_of(position(7, 2, offset)).map(Offset::get);
+        assert_eq!([10, 12].map(end), [None, Some(13)]);
+        assert!(!skips.parks(position(7, 3, 10)));
     }
 
     #[test]

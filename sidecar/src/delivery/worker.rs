@@ -62,7 +62,8 @@ impl StreamWorker {
         let application = shared.application.with_positions_in(writer);
         let is_active = is_active(settings.clone(), lease.clone());
         let pacer = shared.store_pacer.clone();
-        let adapter = Adapter::new(&application, &key, pacer, is_active, stop.clone());
+        let faults = shared.faults.clone();
+        let adapter = Adapter::new(&application, &key, pacer, faults, is_active, stop.clone());
         let group_client = GroupClient {
             application,
             shared: Arc::clone(&shared),
@@ -235,7 +236,10 @@ impl StreamWorker {
             has_retry_slot: self.executor.has_retry_slot(),
             open_gate: self.group.open_gate(),
             is_memory_contended: reads.budget.is_contended(),
-            push_records_max: application.push_records_max(),
+            posts_batches: application.posts_batches(),
+            push_records_max: application
+                .push_records_max()
+                .min(self.executor.push_records_max()),
             push_bytes_max: application
                 .push_bytes_max()
                 .min(self.executor.push_bytes_max()),

@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::application::cursor_request::{self, impossible_probe, send_probe};
 use crate::application::{ApplicationClient, PushFailure};
+use crate::fault_log::FaultLog;
 use crate::routes::{DeclaredHandler, Routes};
 use crate::status::StatusBoard;
-use crate::status::fault_log::FaultLog;
 use crate::subscribed_stream::SubscribedStream;
 
 const INTERVAL: Duration = Duration::from_millis(500);

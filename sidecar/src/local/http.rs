@@ -5,7 +5,6 @@
 //! request therefore needs [`VERSION_HEADER`] and a known `Host`.
 
 pub(crate) mod body;
-mod cloudevents;
 mod cursor;
 mod key;
 mod problem;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::LocalService;
-use crate::status::fault_log::FaultLog;
+use crate::fault_log::FaultLog;
 
 /// What an append needs besides the copies of its records, including a part of its session.
 const APPEND_OVERHEAD_BYTES: usize = 8 << 10;

@@ -89,6 +89,8 @@ enum Extent {
 pub(super) struct Upload {
     body: Body,
     has_ended: bool,
+    /// Whether the line after the last piece was too long, so that its start is lost.
+    has_long_line: bool,
     /// The decoder of a compressed body, and its memory. All limits apply to its output.
     gzip: Option<(GzipDecoder, Reservation)>,
     /// Whether only the `END_STREAM` flag of HTTP/2 shows that the body is complete. hyper also ends
@@ -124,6 +126,7 @@ impl Upload {
         Self {
             body,
             has_ended: false,
+            has_long_line: false,
             gzip: None,
             needs_end_stream: false,
             limits,
@@ -161,8 +164,12 @@ impl Upload {
         Ok(())
     }
 
-    /// Receives the next piece of a body of lines, or returns `None` at its end.
+    /// Receives the next piece of a body of lines, or returns `None` at its end. A line that is too
+    /// long fails only once all lines before it were returned.
     pub(super) async fn receive_lines(&mut self) -> Result<Option<(Bytes, Reservation)>, Error> {
+        if self.has_long_line {
+            return Err(Error::TooLarge);
+        }
         self.restart_timers();
         let (bytes, reservation) = self.receive(Extent::Lines).await?;
         if bytes.is_empty() {
@@ -353,7 +360,13 @@ impl Upload {
             }
             if bytes.len() == reserved {
                 if reserved == MESSAGE_BYTES_MAX {
-                    return Err(Error::TooLarge);
+                    if extent != Extent::Lines {
+                        return Err(Error::TooLarge);
+                    }
+                    let line_end = bytes.iter().rposition(|byte| *byte == b'\n');
+                    bytes.truncate(line_end.ok_or(Error::TooLarge)? + 1);
+                    self.has_long_line = true;
+                    break;
                 }
                 reserved = len.unwrap_or((reserved * GROWTH_FACTOR).min(MESSAGE_BYTES_MAX));
                 let unread = (len.unwrap_or(usize::MAX) - bytes.len()).min(self.unread_bytes_max);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pyramid_protocol::bootstrap::ContainerProbe;
 
+use crate::application::{FixedHeaders, InvalidHeaders};
 use crate::config::{DEFAULT_PUSHES_MAX, LOCAL_LISTEN, SUBSCRIPTIONS_MAX};
 use crate::health::Readiness;
 use crate::memory::memory_limit;
@@ -90,6 +91,10 @@ pub struct Args {
     /// JSON list of the HTTP probes of the pod's containers.
     #[arg(long, env = "PYRAMID_CONTAINER_PROBES", default_value = "[]")]
     container_probes: String,
+
+    /// Directory with one file for each header that is added to HTTP requests.
+    #[arg(long, env = "PYRAMID_HEADERS_DIR", value_name = "DIR")]
+    headers_dir: Option<PathBuf>,
 }
 
 /// The validated settings of a pusher in a pod.
@@ -117,6 +122,8 @@ pub struct Config {
     pub pod_ip: IpAddr,
     /// The default health checks of at-least-once endpoints.
     pub container_probes: Vec<ContainerProbe>,
+    /// The headers of each request to an HTTP application.
+    pub headers: FixedHeaders,
     /// The directory with the bootstrap configuration.
     pub bootstrap: PathBuf,
     /// The path of the service account token.
@@ -183,6 +190,9 @@ pub enum Error {
     /// The list of probes is invalid. The injector sets it.
     #[error("invalid PYRAMID_CONTAINER_PROBES: {error}")]
     ContainerProbes { error: String },
+    /// The Secret with the request headers is invalid.
+    #[error("{0}; fix the Secret in the annotation pyramid.dev/headers-secret")]
+    Headers(InvalidHeaders),
 }
 
 impl TryFrom<Args> for Config {
@@ -211,6 +221,8 @@ impl TryFrom<Args> for Config {
             let error = error.to_string();
             Error::ContainerProbes { error }
         })?;
+        let headers = args.headers_dir.as_deref().map(FixedHeaders::read);
+        let headers = headers.transpose().map_err(Error::Headers)?;
         let grace = Duration::from_secs(args.grace_seconds.into());
         let timing = config::Timing {
             graceful_stop: graceful_stop::push_wait_at_stop(grace),
@@ -228,6 +240,7 @@ impl TryFrom<Args> for Config {
             readiness: args.readiness,
             pod_ip: args.pod_ip,
             container_probes,
+            headers: headers.unwrap_or_default(),
             bootstrap: args.bootstrap,
             token: args.token,
             identity: args.identity_dir,
@@ -305,6 +318,7 @@ mod tests {
             readiness: Readiness::Handler,
             pod_ip: [127, 0, 0, 1].into(),
             container_probes: Vec::new(),
+            headers: FixedHeaders::default(),
             bootstrap: "/etc/pyramid/bootstrap".into(),
             token: "/var/run/pyramid/token/token".into(),
             identity: "/var/run/pyramid/identity".into(),

@@ -11,7 +11,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_runtime::text::truncate;
 use tokio::time::Instant;
 
-use crate::status::fault_log::FaultLog;
+use crate::fault_log::FaultLog;
 
 /// An append that waits for this long counts as failing. An election takes less.
 const WAIT_MAX: Duration = Duration::from_secs(10);

@@ -15,7 +15,8 @@ use pyramid_client::fake_network::{ANY_PORT, listen};
 use pyramid_client::fake_writer::{FakeWriter, FakeWriterState, SharedState, refusal};
 use pyramid_protocol::limits::UNSTORED_RECORDS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState, Reason};
-use pyramid_pusher::application::Target;
+use pyramid_pusher::application::{FixedHeaders, Target};
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -29,8 +30,53 @@ use crate::{LONG_TIMEOUT, TestPusher, applied, wait_for_report, wait_for_state};
 struct Endpoint {
     /// The event id of each request, which is empty if it has none.
     ids: Vec<String>,
+    /// The headers of the last request.
+    headers: HeaderMap,
+    /// The offsets of each batch.
+    batches: Vec<Vec<u64>>,
+    /// The status for every request that contains the value `bad`.
+    status_of_bad: Option<u16>,
+    open_requests: usize,
+    open_requests_max: usize,
     /// The delays and the responses for the next requests. Later ones get 204 at once.
     script: VecDeque<(Duration, Response)>,
+}
+
+async fn handle(endpoint: Arc<SharedState<Endpoint>>, headers: HeaderMap, body: Bytes) -> Response {
+    let id = headers.get("ce-id").map_or("", |it| it.to_str().unwrap());
+    let body = str::from_utf8(&body).unwrap();
+    let offset = |line| serde_json::from_str::<Value>(line).ok()?["offset"].as_u64();
+    let step = endpoint.change(|it| {
+        it.ids.push(id.to_owned());
+        it.headers = headers.clone();
+        it.batches.push(body.lines().filter_map(offset).collect());
+        it.open_requests += 1;
+        it.open_requests_max = it.open_requests_max.max(it.open_requests);
+        let failure = it.status_of_bad.filter(|_| body.contains("bad"));
+        let failure = failure.map(|status| (Duration::ZERO, response(status)));
+        failure.or_else(|| it.script.pop_front())
+    });
+    let (delay, response) = step.unwrap_or_else(|| (Duration::ZERO, response(204)));
+    if !delay.is_zero() {
+        sleep(delay).await;
+    }
+    endpoint.change(|it| it.open_requests -= 1);
+    response
+}
+
+fn response(status: u16) -> Response {
+    (StatusCode::from_u16(status).unwrap(), "why").into_response()
+}
+
+/// Returns a 200 whose body ends after `delay`, or breaks then.
+fn streamed(delay: Duration, is_complete: bool) -> Response {
+    let end = async move {
+        sleep(delay).await;
+        is_complete
+            .then_some("done")
+            .ok_or(io::Error::other("crash"))
+    };
+    Body::from_stream(stream::once(end)).into_response()
 }
 
 struct Fixture {
@@ -50,20 +96,7 @@ impl Fixture {
         writer.lease("s", &["a", "a#0/2", "a#1/2"], 3_600_000);
         let endpoint = Arc::<SharedState<Endpoint>>::default();
         let shared = Arc::clone(&endpoint);
-        let handler = move |headers: HeaderMap, _body: Bytes| {
-            let id = headers.get("ce-id").map_or("", |it| it.to_str().unwrap());
-            let step = shared.change(|it| {
-                it.ids.push(id.to_owned());
-                it.script.pop_front()
-            });
-            async move {
-                let Some((delay, response)) = step else {
-                    return StatusCode::NO_CONTENT.into_response();
-                };
-                sleep(delay).await;
-                response
-            }
-        };
+        let handler = move |headers, body| handle(Arc::clone(&shared), headers, body);
         let (address, accept) = listen(ANY_PORT);
         let router = Router::new().fallback(handler);
         let mut server = JoinSet::new();
@@ -82,8 +115,22 @@ impl Fixture {
     }
 
     fn respond(&self, delay: Duration, status: u16) {
-        let response = (StatusCode::from_u16(status).unwrap(), "why").into_response();
-        self.endpoint.lock().script.push_back((delay, response));
+        self.endpoint
+            .lock()
+            .script
+            .push_back((delay, response(status)));
+    }
+
+    /// Creates the parking stream `p`.
+    fn park(&self, max_in_a_row: u32, after_ms: u32) {
+        self.writer.create("p");
+        let parking = pb::Parking {
+            stream: "p".to_owned(),
+            max_in_a_row,
+            after_ms,
+        };
+        self.writer
+            .change_assignment("s", |it| it.parking = Some(parking));
     }
 
     async fn wait_for_requests(&self, count: usize) {
@@ -162,11 +209,28 @@ async fn only_422_rejects_and_only_the_failed_record_is_resent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn endless_body_acknowledges_and_retry_after_is_honoured() {
+async fn success_counts_only_when_its_body_has_ended() {
     let test = Fixture::new(2, 1).await;
-    let endless = Body::from_stream(stream::pending::<io::Result<Bytes>>());
+    test.writer
+        .change_assignment("s", |it| it.push_timeout_ms = 5000);
+    let script = [
+        streamed(Duration::from_secs(1), false),
+        streamed(LONG_TIMEOUT, true),
+        streamed(Duration::from_secs(4), true),
+    ];
+    test.endpoint.lock().script = script.map(|it| (Duration::ZERO, it)).into();
+    let started_at = Instant::now();
+    let _pusher = test.start().await;
+    test.wait_for_requests(4).await;
+    assert!(started_at.elapsed() >= Duration::from_secs(1 + 5 + 4));
+    test.assert_received([0, 0, 0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_after_is_honoured() {
+    let test = Fixture::new(2, 1).await;
     let busy = (StatusCode::BAD_GATEWAY, [("retry-after", "90")]);
-    let script = [endless.into_response(), busy.into_response()];
+    let script = [response(200), busy.into_response()];
     test.endpoint.lock().script = script.map(|it| (Duration::ZERO, it)).into();
     let started_at = Instant::now();
     let _pusher = test.start().await;
@@ -316,12 +380,7 @@ async fn rejected_records_are_parked_up_to_the_limit() {
     let test = Fixture::new(1, 1).await;
     let writer = &test.writer;
     writer.append("a", &["1", "2", "3", "4"]);
-    writer.create("p");
-    let parking = pb::Parking {
-        stream: "p".to_owned(),
-        max_in_a_row: 1,
-    };
-    writer.change_assignment("s", |it| it.parking = Some(parking));
+    test.park(1, 0);
     for status in [200, 422, 200, 422, 422] {
         test.respond(Duration::ZERO, status);
     }
@@ -330,6 +389,180 @@ async fn rejected_records_are_parked_up_to_the_limit() {
     assert_eq!(writer.values("p"), ["1", "3"]);
     assert_eq!(writer.inspect(stored), Some(4));
     test.assert_received(0..5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_record_is_parked_in_time_unless_the_status_is_an_outage() {
+    let test = Fixture::new(1, 1).await;
+    let writer = &test.writer;
+    writer.append("a", &["bad", "good"]);
+    test.park(1, 30_000);
+    test.endpoint.lock().status_of_bad = Some(401);
+    let _pusher = test.start().await;
+    let report = wait_for_report(writer, "a", "the 401", |it| it.message.contains("401")).await;
+    assert!(!report.message.contains("sub skip"), "{report:?}");
+    for status in [403, 429, 502, 503, 504, 413] {
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(writer.inspect(stored), Some(1), "before {status}");
+        test.endpoint.lock().status_of_bad = Some(status);
+    }
+    sleep(Duration::from_secs(29)).await;
+    assert_eq!(writer.inspect(stored), Some(1));
+    test.wait_for_stored(3).await;
+    assert_eq!(writer.values("p"), ["bad"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_parks_up_to_the_limit_and_ends_without_a_command() {
+    let test = Fixture::new(1, 1).await;
+    let writer = &test.writer;
+    writer.append("a", &["bad 1", "bad 2", "bad 3", "bad 4"]);
+    test.park(2, 1000);
+    test.endpoint.lock().status_of_bad = Some(500);
+    let _pusher = test.start().await;
+    let is_at_limit = |it: &pb::StreamReport| it.message.contains("is not parked");
+    let report = wait_for_report(writer, "a", "the limit", is_at_limit).await;
+    assert_eq!(report.state(), PushState::Retrying);
+    test.endpoint.lock().status_of_bad = None;
+    test.wait_for_stored(5).await;
+    assert_eq!(writer.values("p"), ["bad 1", "bad 2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_record_that_cannot_be_parked_is_retried() {
+    let test = Fixture::new(1, 1).await;
+    let writer = &test.writer;
+    writer.append("a", &["bad"]);
+    test.park(1, 1000);
+    writer.change(|it| it.streams.remove("p"));
+    test.endpoint.lock().status_of_bad = Some(500);
+    let _pusher = test.start().await;
+    let is_refused = |it: &pb::StreamReport| it.message.contains("the Writer refused");
+    wait_for_report(writer, "a", "the refusal", is_refused).await;
+    test.endpoint.lock().status_of_bad = None;
+    test.wait_for_stored(2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_parked_by_hand_keep_their_ids_across_a_recovery() {
+    let test = Fixture::new(4, 1).await;
+    let writer = &test.writer;
+    writer.append("a", &["lost"]);
+    test.replay(0);
+    writer.simulate_data_loss("a", 4);
+    let skip = pb::Skip {
+        at: Some(position(writer, 2, 1)),
+        to_offset: 3,
+        park: true,
+        ..pb::Skip::default()
+    };
+    writer.change_assignment("s", |it| it.streams[0].skips = vec![skip]);
+    let _pusher = test.start().await;
+    let message = wait_for_state(writer, "a", PushState::HaltedRejected).await;
+    assert!(message.contains("has no parking stream"), "{message}");
+    test.park(1, 0);
+    test.wait_for_stored(4).await;
+    test.assert_received([0, 3]);
+
+    writer.assign("s", &["p"]);
+    writer.change_assignment("s", |it| it.at_least_once = true);
+    writer.lease("s", &["p"], 3_600_000);
+    test.wait_for_requests(4).await;
+    test.assert_received([0, 3, 1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fixed_headers_are_sent_and_never_shown() {
+    let mut test = Fixture::new(1, 1).await;
+    let directory = tempfile::tempdir().unwrap();
+    for (name, value) in [
+        ("Authorization", "Bearer s3cret\n"),
+        ("Host", "shop.example"),
+    ] {
+        std::fs::write(directory.path().join(name), value).unwrap();
+    }
+    test.target.headers = FixedHeaders::read(directory.path()).unwrap();
+    let echo = (StatusCode::UNPROCESSABLE_ENTITY, "s3cret is old").into_response();
+    test.endpoint
+        .lock()
+        .script
+        .push_back((Duration::ZERO, echo));
+    let _pusher = test.start().await;
+    let message = wait_for_state(&test.writer, "a", PushState::HaltedRejected).await;
+    assert!(message.contains(": *** is old"), "{message}");
+    let headers = test.endpoint.lock().headers.clone();
+    assert_eq!(
+        [&headers["authorization"], &headers["host"]],
+        ["Bearer s3cret", "shop.example"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_for_a_turn_is_no_timeout() {
+    let mut test = Fixture::new(1, 1).await;
+    let writer = &test.writer;
+    let streams = ["a", "b", "c", "d", "e", "f"];
+    for stream in &streams[1..] {
+        writer.create(stream);
+        writer.append(stream, &["x"]);
+    }
+    writer.assign("s", &streams);
+    writer.change_assignment("s", |it| {
+        it.at_least_once = true;
+        it.push_timeout_ms = 1000;
+    });
+    writer.lease("s", &streams, 3_600_000);
+    test.target.limits.concurrency_max = Some(2);
+    for _ in streams {
+        test.respond(Duration::from_millis(900), 200);
+    }
+    let _pusher = test.start().await;
+    test.wait_for_requests(streams.len()).await;
+    test.wait_for_stored(1).await;
+    let endpoint = test.endpoint.lock();
+    assert_eq!(
+        (endpoint.ids.len(), endpoint.open_requests_max),
+        (streams.len(), 2)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_keep_a_sink_busy_that_flushes_once_a_second() {
+    let mut test = Fixture::new(4000, 1).await;
+    test.writer.append("a", &["x"; 4000]);
+    test.writer
+        .change_assignment("s", |it| it.push_timeout_ms = 30_000);
+    test.target.batch = true;
+    for _ in 0..100 {
+        test.respond(Duration::from_secs(1), 200);
+    }
+    let started_at = Instant::now();
+    let _pusher = test.start().await;
+    test.wait_for_stored(8000).await;
+    assert!(started_at.elapsed() < Duration::from_secs(8));
+    assert_eq!(
+        test.endpoint.lock().batches.concat(),
+        Vec::from_iter(0..8000)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_batch_is_narrowed_down_to_one_record() {
+    for status in [422, 413, 400] {
+        let mut test = Fixture::new(100, 1).await;
+        test.writer.append("a", &["bad"]);
+        test.writer.append("a", &["x"; 100]);
+        test.park(1, 1000);
+        test.target.batch = true;
+        test.endpoint.lock().status_of_bad = Some(status);
+        let _pusher = test.start().await;
+        test.wait_for_stored(201).await;
+        assert_eq!(test.writer.values("p"), ["bad"]);
+        let mut batches = test.endpoint.lock().batches.clone();
+        assert!(batches.len() < 40, "{status}: {batches:?}");
+        batches.retain(|it| !it.contains(&100));
+        assert_eq!(batches.concat(), Vec::from_iter((0..100).chain(101..201)));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -351,12 +584,7 @@ async fn replay_waits_for_the_open_request() {
 async fn replay_keeps_the_total_of_parked_records() {
     let test = Fixture::new(1, 1).await;
     let writer = &test.writer;
-    writer.create("p");
-    let parking = pb::Parking {
-        stream: "p".to_owned(),
-        max_in_a_row: 1,
-    };
-    writer.change_assignment("s", |it| it.parking = Some(parking));
+    test.park(1, 0);
     test.respond(Duration::ZERO, 422);
     let _pusher = test.start().await;
     test.wait_for_stored(1).await;

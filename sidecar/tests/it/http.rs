@@ -214,6 +214,7 @@ async fn pushes_stay_within_their_limits() {
         let limits = PushLimits {
             push_records_max,
             push_bytes_max,
+            concurrency_max: None,
         };
         let _pusher = start_pusher(
             &writer,

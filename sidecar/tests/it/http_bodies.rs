@@ -4,8 +4,12 @@ use std::io::Write as _;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use pyramid_client::fake_writer::FakeWriter;
-use pyramid_protocol::limits::MESSAGE_BYTES_MAX;
+use pyramid_client::fake_writer::{FakeWriter, FakeWriterState};
+use pyramid_protocol::limits::{
+    APPEND_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, RECORD_BYTES_MAX,
+};
+use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_runtime::net::BoxIo;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
@@ -14,6 +18,7 @@ use crate::{TestPusher, config};
 
 const SPLIT: &str = "?split=true";
 const LINES: &str = "Content-Type: application/x-ndjson\r\n";
+const RECORDS: &str = "Content-Type: application/vnd.pyramid.records+jsonl\r\n";
 const GZIP_LINES: &str = "Content-Type: application/x-ndjson\r\nContent-Encoding: gzip\r\n";
 
 async fn start() -> (FakeWriter, TestPusher) {
@@ -36,7 +41,11 @@ fn head(query: &str, headers: &str, len: usize) -> String {
 async fn post(pusher: &TestPusher, query: &str, headers: &str, body: &[u8]) -> (u16, Value) {
     let mut connection = send(pusher, &head(query, headers, body.len())).await;
     connection.write_all(body).await.unwrap();
-    let (status, text) = response(&mut connection).await;
+    json_response(&mut connection).await
+}
+
+async fn json_response(connection: &mut BoxIo) -> (u16, Value) {
+    let (status, text) = response(connection).await;
     let (_, json) = text.split_once("\r\n\r\n").unwrap();
     (status, serde_json::from_str(json).unwrap())
 }
@@ -119,21 +128,106 @@ async fn split_body_is_appended_whole_and_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_split_reports_the_prefix_that_it_wrote() {
+async fn bad_line_is_named_and_all_before_it_are_written() {
+    let value = |len| json!({"value": "x".repeat(len)}).to_string();
+    let header = json!({"name": "h", "value": ""});
+    for (bad_line, expected_status) in [
+        ("tea".to_owned(), 400),
+        (
+            json!({"value": "", "key": "k".repeat(KEY_BYTES_MAX + 1)}).to_string(),
+            400,
+        ),
+        (
+            json!({"value": "", "headers": vec![header; HEADERS_MAX + 1]}).to_string(),
+            400,
+        ),
+        (
+            json!({"value": "", "headers": [{"name": "", "value": ""}]}).to_string(),
+            400,
+        ),
+        (json!({"value": "x", "erased": true}).to_string(), 400),
+        (value(RECORD_BYTES_MAX), 413),
+        (value(APPEND_BYTES_MAX), 413),
+        (value(MESSAGE_BYTES_MAX), 413),
+    ] {
+        let good_lines = format!("{}\r\n\n", value(100)).repeat(2_000);
+        let text = format!("{good_lines}{bad_line}\n{}", value(1));
+        for (encoding, body) in [("gzip", gzip(&text)), ("identity", text.into_bytes())] {
+            let (writer, pusher) = start().await;
+            let headers = format!("{RECORDS}Content-Encoding: {encoding}\r\n");
+            let (status, it) = post(&pusher, SPLIT, &headers, &body).await;
+            assert_eq!(
+                json!([
+                    status,
+                    it["effect"],
+                    it["retry"],
+                    it["record_count"],
+                    it["next_line"]
+                ]),
+                json!([expected_status, "UNKNOWN", false, 2_000, 4_001])
+            );
+            let (_, cause) = it["detail"].as_str().unwrap().split_once(": ").unwrap();
+            assert!(cause.contains("line 4001"), "{it}");
+            assert_eq!(writer.values("a").len(), 2_000);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unsplit_body_names_its_bad_line_too() {
     let (writer, pusher) = start().await;
-    let mut lines = numbered_lines(9_000);
-    lines[2_999] = "tea".to_owned();
-    let (status, it) = post(&pusher, SPLIT, LINES, lines.join("\n").as_bytes()).await;
-    // The first piece ends with the line that reaches 192 KiB.
-    assert_eq!(
-        json!([status, it["effect"], it["retry"], it["record_count"]]),
-        json!([400, "UNKNOWN", false, 1_967])
-    );
-    assert!(
-        it["detail"].as_str().unwrap().contains("line 3000:"),
-        "{it}"
-    );
-    assert_eq!(writer.values("a"), lines[..1_967]);
+    let body = format!("1\n\n\"{}\"", "x".repeat(RECORD_BYTES_MAX));
+    let (status, it) = post(&pusher, "", LINES, body.as_bytes()).await;
+    let detail = it["detail"].as_str().unwrap();
+    assert!(status == 413 && detail.starts_with("line 3 is "), "{it}");
+    assert!(writer.values("a").is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn truncated_gzip_continues_from_next_line() {
+    let (writer, pusher) = start().await;
+    let lines = numbered_lines(5_000);
+    let text = lines.join("\n\n");
+    let body = gzip(&text);
+    let (status, it) = post(&pusher, SPLIT, GZIP_LINES, &body[..body.len() - 1]).await;
+    assert_eq!(status, 400);
+    let next_line = usize::try_from(it["next_line"].as_u64().unwrap()).unwrap();
+    let rest: String = text.split_inclusive('\n').skip(next_line - 1).collect();
+    assert_eq!(post(&pusher, SPLIT, LINES, rest.as_bytes()).await.0, 200);
+    assert_eq!(writer.values("a"), lines);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_append_has_a_next_line_only_if_certain() {
+    for (refusal, expected, detail) in [
+        (
+            Refusal::new(Reason::Closed, "closed"),
+            json!([409, 1_967, 1_968]),
+            "all lines before line 1968 were written",
+        ),
+        (
+            Refusal::unknown(Reason::Internal, "failed"),
+            json!([500, 1_967, null]),
+            "lines 1968 to 1970 may have been written",
+        ),
+    ] {
+        let (writer, pusher) = start().await;
+        // The first piece ends with the line that reaches 192 KiB.
+        let piece = numbered_lines(1_967).join("\n") + "\n";
+        let rest = "1\n\n2";
+        let request = head(SPLIT, LINES, piece.len() + rest.len()) + &piece;
+        let mut connection = send(&pusher, &request).await;
+        let has_piece = |state: &FakeWriterState| state.streams["a"].next() == 1_967;
+        writer.wait_for("the first piece", has_piece).await;
+        writer.change(|state| state.refuse_appends.push_back(refusal));
+        connection.write_all(rest.as_bytes()).await.unwrap();
+        let (status, it) = json_response(&mut connection).await;
+        assert_eq!(
+            json!([status, it["record_count"], it["next_line"]]),
+            expected
+        );
+        assert!(it["detail"].as_str().unwrap().starts_with(detail), "{it}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,6 +237,7 @@ async fn stalled_split_writes_no_part_of_a_line() {
     let request = format!("{}{}\n12", head(SPLIT, LINES, 1 << 30), lines.join("\n"));
     let (status, text) = response(&mut send(&pusher, &request).await).await;
     assert!(status == 500 && !text.contains("retry-after"), "{text}");
+    assert!(text.contains(r#""next_line":1968"#), "{text}");
     assert_eq!(writer.values("a"), lines);
 }
 

@@ -18,6 +18,7 @@ pub(crate) async fn writer_with_parking(max_in_a_row: u32) -> FakeWriter {
     let parking = pb::Parking {
         stream: "p".to_owned(),
         max_in_a_row,
+        after_ms: 0,
     };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     writer
@@ -86,8 +87,8 @@ async fn error_or_timeout_parks_nothing() {
         writer.change_assignment("s", |assignment| assignment.push_timeout_ms = 100);
         let (application, _pusher) = start_with_fault(&writer, fault).await;
         let report = wait_for_message(&writer, "record at offset 0: ").await;
-        let skip = "run `pyramid sub skip s --stream a --offset 0 --reason TEXT`, with --to \
-                    for a range";
+        let skip = "run `pyramid sub skip s --stream a --offset 0 --park --reason TEXT`, with \
+                    --to for a range";
         assert!(
             report.record_fails && report.message.ends_with(skip),
             "{report:?}"
@@ -235,7 +236,10 @@ async fn wait_for_rejection(application: &FakeApplication, pushes: usize) {
 #[tokio::test(start_paused = true)]
 async fn parked_copy_halts_instead_of_being_parked_again() {
     let writer = writer_with_parking(10).await;
-    append_record(&writer, record(&[("parked-position", "9:1:0")]));
+    append_record(
+        &writer,
+        record(&[("parked-stream", "b"), ("parked-position", "9:1:0")]),
+    );
     let (_application, _pusher) = start_with_fault(&writer, ApplicationFault::RejectAt(40)).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     assert!(

@@ -51,6 +51,7 @@ async fn pod_parks_without_an_append_annotation() {
     let parking = pb::Parking {
         stream: "shop/parked".to_owned(),
         max_in_a_row: 1,
+        after_ms: 0,
     };
     writer.change_assignment("shop/projector", |assignment| {
         assignment.parking = Some(parking);

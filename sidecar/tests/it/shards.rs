@@ -421,6 +421,7 @@ async fn each_shard_counts_its_own_parked_records() {
     let parking = pb::Parking {
         stream: "p".to_owned(),
         max_in_a_row: 2,
+        after_ms: 0,
     };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     application.set_fault("a#1/4", Some(ApplicationFault::RejectEach(vec![1, 5, 9])));

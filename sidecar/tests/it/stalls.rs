@@ -217,6 +217,7 @@ async fn record_is_parked_although_its_slow_push_released_it() {
     let parking = pb::Parking {
         stream: "parked".to_owned(),
         max_in_a_row: 1,
+        after_ms: 0,
     };
     writer.change_assignment("s", |assignment| assignment.parking = Some(parking));
     let streams = writer.inspect(|state| state.assignments["s"].streams.clone());

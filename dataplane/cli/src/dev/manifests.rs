@@ -383,9 +383,13 @@ impl Objects {
         let resolve = |it: &StreamRef| local_name(local, it.namespace_or(&own), &it.name);
         let parking = spec.on_reject.as_ref().map(|it| {
             let max_in_a_row = positive("onReject.maxInARow", it.max_in_a_row)?;
+            let after = it
+                .after_seconds
+                .map(|it| positive("onReject.afterSeconds", it));
             anyhow::Ok(pb::Parking {
                 stream: resolve(&it.park_to),
                 max_in_a_row,
+                after_ms: after.transpose()?.unwrap_or(0_u32).saturating_mul(1_000),
             })
         });
         let parking = parking.transpose()?;
@@ -504,12 +508,18 @@ fn target(object: &Subscription) -> anyhow::Result<Target> {
     let limits = PushLimits {
         push_records_max: limit("delivery.maxPushRecords", delivery.max_push_records)?,
         push_bytes_max: limit("delivery.maxPushBytes", delivery.max_push_bytes)?,
+        concurrency_max: limit("delivery.maxConcurrency", delivery.max_concurrency)?,
     };
+    ensure!(
+        !delivery.batch || delivery.guarantee == Guarantee::AtLeastOnce,
+        "delivery.batch needs delivery.guarantee AtLeastOnce"
+    );
     let parsed: Target = text.parse().ok().context("invalid target.path")?;
     let health_check = target.health_path.as_ref().map(|path| {
         HealthCheck::new(&parsed.address, path, &[]).context("invalid target.healthPath")
     });
     Ok(Target {
+        batch: delivery.batch,
         health_check: health_check.transpose()?,
         limits,
         ..parsed
@@ -582,7 +592,7 @@ mod tests {
             target.limits,
             PushLimits {
                 push_records_max: Some(5),
-                push_bytes_max: None
+                ..PushLimits::default()
             }
         );
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, bail, ensure};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_pusher::application::Target;
+use pyramid_pusher::application::{FixedHeaders, Target};
 use pyramid_runtime::net::is_loopback;
 
 use crate::sub::ParkingArgs;
@@ -37,6 +37,15 @@ pub(super) struct PlanArgs {
     /// the position in Pyramid, like spec.delivery.guarantee. All targets must be HTTP.
     #[arg(long, requires = "subscribe")]
     at_least_once: bool,
+
+    /// Post many records in one request, as JSON lines, like spec.delivery.batch.
+    #[arg(long, requires = "at_least_once")]
+    batch: bool,
+
+    /// Directory with one file for each header that is added to HTTP requests, such as
+    /// Authorization or Host, like the annotation pyramid.dev/headers-secret.
+    #[arg(long, value_name = "DIR")]
+    headers_dir: Option<PathBuf>,
 
     #[command(flatten)]
     parking: ParkingArgs,
@@ -98,9 +107,7 @@ pub(super) struct Delivery {
 }
 
 fn parse_target(text: &str) -> Result<(String, Target), String> {
-    let (name, target) = text
-        .rsplit_once('=')
-        .ok_or("expected a name, `=` and a target")?;
+    let (name, target) = Target::split_name(text).ok_or("expected a name, `=` and a target")?;
     Ok((
         name.to_owned(),
         target.parse().map_err(|error| format!("{error}"))?,
@@ -180,9 +187,18 @@ impl Plan {
             };
             plan.deliveries.push(Delivery {
                 subscription,
-                target: target.clone(),
+                target: Target {
+                    batch: args.batch,
+                    ..target.clone()
+                },
                 has_manifest: false,
             });
+        }
+        if let Some(directory) = &args.headers_dir {
+            let headers = FixedHeaders::read(directory)?;
+            for delivery in &mut plan.deliveries {
+                delivery.target.headers = headers.clone();
+            }
         }
         for (name, target) in &args.targets {
             let found = plan

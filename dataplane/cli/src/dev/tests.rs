@@ -34,8 +34,9 @@ fn flags_agree_with_those_of_the_writer_and_the_pusher() {
             only_dev.push(flag);
         }
     }
-    let expected = "allow-host archived-only as-replica at-least-once expose file \
-                    namespace park-max-in-a-row park-to replicas subscribe target";
+    let expected = "allow-host archived-only as-replica at-least-once batch expose file \
+                    headers-dir namespace park-after park-max-in-a-row park-to replicas \
+                    subscribe target";
     assert_eq!(only_dev.join(" "), expected);
 }
 

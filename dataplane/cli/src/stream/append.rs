@@ -200,16 +200,17 @@ pub(super) async fn run(
     .await;
     drop(progress);
     let next_offset = totals.next_offset;
+    let line = totals.last_line;
     let records_text = pluralize(totals.records, "record");
     outcome.map_err(|failure| match (failure, next_offset) {
         // Every batch that was sent has been acknowledged.
         (AppendError::Input(error), Some(next)) => error.context(format!(
-            "stopped after appending {records_text} to {name} (next offset {next})"
+            "stopped after appending {records_text} to {name} (up to line {line}, next offset {next})"
         )),
         (AppendError::Input(error), None) => error.context("no records were appended"),
         (AppendError::Refused(error), Some(next)) => error.context(format!(
-            "stopped after appending at least {records_text} to {name} (acknowledged up to offset \
-             {next})"
+            "stopped after appending at least {records_text} to {name} (acknowledged up to line \
+             {line}, next offset {next})"
         )),
         (AppendError::Refused(error), None) => error.context(format!("append to {name}")),
     })?;
@@ -257,6 +258,7 @@ fn report(
         bytes: len,
         first_offset,
         next_offset,
+        ..
     } = *totals;
     let skipped = batches.skipped;
     let unfinished = batches.input.unterminated_line();
@@ -350,6 +352,7 @@ async fn append_all(
                 })?;
                 let Some((batch, _)) = waiting.pop_front() else { continue };
                 totals.add(&batch.records, &appended);
+                totals.last_line = batch.last_line;
                 progress.add(batch.input_bytes);
             }
             () = interrupt.wait(), if !is_interrupted => {

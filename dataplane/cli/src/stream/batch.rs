@@ -28,6 +28,8 @@ pub(super) struct InputBatch {
     pub(super) records: Records,
     /// The input bytes consumed for this batch, including newlines and skipped lines.
     pub(super) input_bytes: u64,
+    /// The line number of the last record.
+    pub(super) last_line: u64,
 }
 
 /// The part of the input that a producer wrote in earlier runs.
@@ -55,6 +57,7 @@ pub(super) struct LineBatcher {
     /// The encoded size of the open batch.
     open_bytes: usize,
     open_input_bytes: u64,
+    open_last_line: u64,
     /// The deadline at which the open batch is sent even if it is not full.
     linger_deadline: Option<Instant>,
     /// The final result, which is set once the input has ended or failed.
@@ -75,6 +78,7 @@ impl LineBatcher {
             open: Vec::new(),
             open_bytes: 0,
             open_input_bytes: 0,
+            open_last_line: 0,
             linger_deadline: None,
             end: None,
         }
@@ -132,6 +136,7 @@ impl LineBatcher {
         }
         self.open.push(record);
         self.open_bytes += len;
+        self.open_last_line = line.number;
         self.open_input_bytes += input_bytes;
         full
     }
@@ -194,6 +199,7 @@ impl LineBatcher {
         Ok(InputBatch {
             records,
             input_bytes,
+            last_line: self.open_last_line,
         })
     }
 }
@@ -250,6 +256,8 @@ pub(super) struct AppendTotals {
     pub(super) bytes: u64,
     pub(super) first_offset: Option<u64>,
     pub(super) next_offset: Option<u64>,
+    /// The line number of the last record, which differs from the count if lines were skipped.
+    pub(super) last_line: u64,
 }
 
 impl AppendTotals {

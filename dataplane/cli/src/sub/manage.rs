@@ -1,12 +1,14 @@
 //! `pyramid sub apply`, `scale`, `remove`, `pause`, `resume` and `retry`.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use pyramid_protocol::limits::{
     PARKED_IN_A_ROW_MAX, SHARDS_MAX, SUBSCRIPTION_STREAMS_MAX, UNUSED_POSITIONS_RETENTION_MS,
 };
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{ShardCount, StreamName};
-use pyramid_runtime::{Clock, SystemClock};
+use pyramid_runtime::{Clock, SystemClock, duration};
 use serde_json::json;
 
 use super::client::SubscriptionClient;
@@ -19,6 +21,8 @@ use crate::dev_dir::certificates::IdentityArg;
 use crate::output::{Output, confirm, format_time, pluralize, print_notice};
 
 const POSITIONS_RETENTION_DAYS: u64 = UNUSED_POSITIONS_RETENTION_MS / 86_400_000;
+/// The longest `--park-after`, as in a Subscription object.
+const PARK_AFTER_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -134,18 +138,26 @@ pub(crate) struct ParkingArgs {
     #[arg(long, value_name = "STREAM")]
     park_to: Option<StreamName>,
 
-    /// Halt instead of parking more than this many records in a row, up to 1000.
+    /// Park at most this many records in a row, up to 1000. The next rejection halts its stream.
     #[arg(long, value_name = "N", default_value_t = 10, requires = "park_to",
         value_parser = clap::value_parser!(u32).range(1..=i64::from(PARKED_IN_A_ROW_MAX)))]
     park_max_in_a_row: u32,
+
+    /// Also park a record once an at-least-once endpoint has failed on it for this long, such as 5m.
+    /// Timeouts, broken connections, 401, 403, 408, 429 and 502 to 504 never count.
+    #[arg(long, value_name = "DURATION", requires_all = ["park_to", "at_least_once"],
+        value_parser = duration::within(Duration::from_secs(1)..=PARK_AFTER_MAX))]
+    park_after: Option<Duration>,
 }
 
 impl ParkingArgs {
     pub(crate) fn to_request(&self) -> Option<pb::Parking> {
         let stream = self.park_to.as_ref()?.to_string();
+        let after_ms = self.park_after.unwrap_or_default().as_millis();
         Some(pb::Parking {
             stream,
             max_in_a_row: self.park_max_in_a_row,
+            after_ms: after_ms.try_into().unwrap_or(u32::MAX),
         })
     }
 }

@@ -253,6 +253,7 @@ impl Divergence {
             },
             to_offset: Some(self.accepted.offset.saturating_add(1)),
             key: Bytes::new(),
+            park: false,
             resume_at: Some(pb::Position {
                 epoch: self.resume_epoch?,
                 offset: safe,
@@ -329,6 +330,8 @@ pub(super) struct Skip {
     pub(super) to_offset: Option<u64>,
     /// If not empty, only the records with this key are left out.
     pub(super) key: Bytes,
+    /// Whether each record is first copied to the parking stream.
+    pub(super) park: bool,
     pub(super) resume_at: Option<pb::Position>,
     pub(super) reason: String,
 }
@@ -342,9 +345,19 @@ impl Skip {
     /// Returns whether `other` adds nothing to this skip or move.
     pub(super) fn covers(&self, other: &Self) -> bool {
         self.resume_at == other.resume_at
+            && self.park == other.park
             && (self.key.is_empty() || self.key == other.key)
             && self.contains(other.at)
             && other.end() <= self.end()
+    }
+
+    /// Returns whether this skip leaves out all the records that `other` would park.
+    fn overrides(&self, other: &Self) -> bool {
+        other.park
+            && self.covers(&Self {
+                park: false,
+                ..other.clone()
+            })
     }
 
     /// Returns whether the position is in the range.
@@ -398,8 +411,10 @@ impl Skip {
     /// Returns whether this skip is removed to make room for `new` in the list `all`. That is the
     /// last resort, because removing `new` does not bring it back. A move always gives way to a
     /// wider one with the same target, so that the command in a halt's message is never refused.
+    /// For the same reason, a skip that parks gives way to a plain one, which overrides it.
     pub(super) fn is_replaced_by(&self, new: &Self, all: &[Self]) -> bool {
-        (all.len() >= SKIPS_MAX || self.resume_at.is_some()) && new.covers(self)
+        ((all.len() >= SKIPS_MAX || self.resume_at.is_some()) && new.covers(self))
+            || new.overrides(self)
     }
 
     /// Returns `offset 5` or `offsets 5 to 9`, which includes both.
@@ -422,7 +437,8 @@ impl Skip {
         let resume_at = resume_at.map(token);
         json!({
             "stream": stream, "stream_id": at.stream_id, "epoch": at.epoch, "offset": at.offset,
-            "to_offset": to_offset, "key": self.key_text(), "resume_at": resume_at, "reason": reason,
+            "to_offset": to_offset, "key": self.key_text(), "park": self.park,
+            "resume_at": resume_at, "reason": reason,
         })
     }
 }
@@ -506,7 +522,7 @@ pub(super) fn is_new_skip(
         .collect();
     if let Some(existing) = kept
         .iter()
-        .find(|it| it.is_same_entry(skip) || it.contradicts(skip))
+        .find(|it| it.is_same_entry(skip) || it.contradicts(skip) || it.overrides(skip))
     {
         bail!(
             "subscription {name} already has another skip or move at this position; start after it, \
@@ -525,6 +541,8 @@ pub(super) fn is_new_skip(
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::slice;
+
     use super::*;
 
     pub(in crate::sub) fn name() -> SubscriptionName {
@@ -542,6 +560,22 @@ pub(super) mod tests {
         }
     }
 
+    #[test]
+    fn plain_skip_overrides_one_that_parks() {
+        let parks = Skip {
+            park: true,
+            ..skip(5)
+        };
+        let range = Skip {
+            to_offset: Some(9),
+            ..skip(4)
+        };
+        assert!(parks.is_replaced_by(&skip(5), &[]));
+        assert!(is_new_skip(&name(), slice::from_ref(&parks), &skip(5)).unwrap());
+        let error = is_new_skip(&name(), &[range], &parks).unwrap_err();
+        assert!(error.to_string().contains("pyramid sub unskip"), "{error}");
+    }
+
     pub(in crate::sub) fn skip(offset: u64) -> Skip {
         let stream = "orders".to_owned();
         let reason = "bad".to_owned();
@@ -550,6 +584,7 @@ pub(super) mod tests {
             at: at(offset),
             to_offset: None,
             key: Bytes::new(),
+            park: false,
             resume_at: None,
             reason,
         }
@@ -692,7 +727,7 @@ pub(super) mod tests {
             .chain((9..).map(skip))
             .take(SKIPS_MAX)
             .collect();
-        let replaced = [&full[2..], std::slice::from_ref(&all)].concat();
+        let replaced = [&full[2..], slice::from_ref(&all)].concat();
         assert_eq!(added(&full, &all).unwrap(), Some(replaced));
         assert!(added(&full, &b).is_err());
         assert_eq!(added(&[all], &a).unwrap(), None);

@@ -304,6 +304,7 @@ fn new_entry(skip: &Skip, own_namespace: &str) -> Value {
         "stream": stream, "namespace": (namespace != own_namespace).then_some(namespace),
         "streamID": at.stream_id, "epoch": at.epoch, "offset": at.offset,
         "toOffset": to_offset, "key": skip.key_text(), "reason": reason, "resumeAt": resume_at,
+        "park": skip.park.then_some(true),
     });
     if let Some(fields) = entry.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
@@ -328,6 +329,7 @@ fn to_settings(object: &Object) -> anyhow::Result<Settings> {
             at: position(skip.stream_id, skip.epoch, skip.offset)?,
             to_offset: to_count(skip.to_offset),
             key: key::parse(&skip.key).ok()?,
+            park: skip.park,
             resume_at: match &skip.resume_at {
                 Some(to) => Some(position(to.stream_id, to.epoch, to.offset)?),
                 None => None,

@@ -61,8 +61,8 @@ Examples:
   pyramid sub skip dev-orders --stream orders --offset 99 --to 1250 --key a --reason bad --yes
 
 The command shows the record, or both ends and the size of a range, and asks for confirmation.
-The records stay in the stream, but no pusher of this subscription delivers or parks them, not even
-good ones inside a range, and not in a later replay.
+The records stay in the stream, but no pusher of this subscription delivers them, not even good ones
+inside a range, and not in a later replay. Only with --park are they copied to the parking stream.
 The application receives a push without records instead, which moves its position past them.
 It warns if another Pod or shard may have applied some of them already.
 
@@ -84,6 +84,11 @@ pub(super) struct SkipArgs {
     /// Skip only the records with this key, which is percent-encoded. Default: all records.
     #[arg(long, value_name = "KEY", value_parser = key::parse_flag)]
     key: Option<Bytes>,
+
+    /// Copy each record to the subscription's parking stream first, so that it can be delivered
+    /// later.
+    #[arg(long)]
+    park: bool,
 
     #[command(flatten)]
     confirm: ConfirmArgs,
@@ -458,10 +463,16 @@ pub(super) async fn skip(
         offset,
         to_offset,
         key,
+        park,
         confirm: ConfirmArgs { reason, yes },
     } = args;
     let mut target = SubscribedStream::open(&target, backend).await?;
     target.ensure_subscribed().await?;
+    ensure!(
+        !park || target.subscription.park_to.is_some(),
+        "--park needs a parking stream; set spec.onReject.parkTo, or pass --park-to to \
+         `pyramid sub apply` or `pyramid dev`"
+    );
     let (at, first_key) = target.show_record(offset.get()).await?;
     target.resolve(offset, at, 1).await?;
     let to_offset = match to_offset {
@@ -505,6 +516,7 @@ pub(super) async fn skip(
         at,
         to_offset,
         key,
+        park,
         resume_at: None,
         reason,
     };
@@ -518,33 +530,45 @@ pub(super) async fn skip(
     ];
     let notices: Vec<_> = notices.into_iter().flatten().collect();
     let offsets = extent(&skip);
-    let question = format!("Never deliver {offsets} to subscription {name}?");
+    let verb = if park {
+        "Park, and never deliver,"
+    } else {
+        "Never deliver"
+    };
+    let question = format!("{verb} {offsets} to subscription {name}?");
     let changed = target
         .add(&skip, &notices, (!yes).then_some(&question))
         .await?;
-    let done = if changed {
-        let rest = if skip.key.is_empty() {
-            format!("then the records from offset {}", skip.end())
-        } else {
-            "the records with other keys as usual".to_owned()
-        };
-        let push = if target.subscription.at_least_once {
-            "no request"
-        } else {
-            "a push without records"
-        };
-        format!(
-            "skipped {offsets} of stream {stream} in subscription {name}\nAn application gets \
-             {push} there, and {rest}."
-        )
-    } else {
-        format!(
-            "everything at {offsets} of stream {stream} is already skipped in subscription {name}"
-        )
-    };
+    let done = describe_result(&skip, &target.subscription, changed);
     let text = format!("{done}\n{}", next_steps(&target.subscription.summary));
     let json = name.to_json(&json!({ "changed": changed, "skip": skip.to_json() }));
     output.print_all(text.lines(), [json])
+}
+
+/// Returns what a skip does, or that it has not `changed` the subscription.
+fn describe_result(skip: &Skip, subscription: &Subscription, changed: bool) -> String {
+    let name = &subscription.summary.name;
+    let records = format!("{} of stream {}", extent(skip), skip.stream);
+    if !changed {
+        return format!("everything at {records} is already skipped in subscription {name}");
+    }
+    let rest = if skip.key.is_empty() {
+        format!("then the records from offset {}", skip.end())
+    } else {
+        "the records with other keys as usual".to_owned()
+    };
+    let push = if subscription.at_least_once {
+        "no request"
+    } else {
+        "a push without records"
+    };
+    let parking = subscription.park_to.as_ref().filter(|_| skip.park);
+    let parking =
+        parking.map(|to| format!(" A pusher copies each record to {to} when it gets there."));
+    format!(
+        "skipped {records} in subscription {name}\nAn application gets {push} there, and {rest}.{}",
+        parking.unwrap_or_default()
+    )
 }
 
 pub(super) async fn move_position(
@@ -575,6 +599,7 @@ pub(super) async fn move_position(
         at,
         to_offset: through.map(|through| move_end(at, through)).transpose()?,
         key: Bytes::new(),
+        park: false,
         resume_at: Some(resume_at),
         reason,
     };

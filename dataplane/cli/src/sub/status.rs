@@ -299,10 +299,11 @@ fn describe_skip(skip: &Skip) -> String {
     } = skip;
     match resume_at {
         None => format!(
-            "{stream} {} ({}){}: {reason}",
+            "{stream} {} ({}){}{}: {reason}",
             skip.offsets(),
             token(*at),
-            skip.key_argument(", key ")
+            skip.key_argument(", key "),
+            if skip.park { ", parked" } else { "" }
         ),
         Some(to) => format!("{stream} {} to {}: {reason}", skip.origin(), token(*to)),
     }

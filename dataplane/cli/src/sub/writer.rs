@@ -224,6 +224,7 @@ fn to_settings(declared: &pb::PutSubscription) -> Settings {
             at,
             to_offset,
             key,
+            park,
             resume_at,
             reason,
         } = skip;
@@ -233,6 +234,7 @@ fn to_settings(declared: &pb::PutSubscription) -> Settings {
             at: at.unwrap_or_default(),
             to_offset,
             key,
+            park,
             resume_at,
             reason,
         }
@@ -259,6 +261,7 @@ fn with_settings(declared: pb::PutSubscription, settings: Settings) -> pb::PutSu
              at,
              to_offset,
              key,
+             park,
              resume_at,
              reason,
          }| {
@@ -267,6 +270,7 @@ fn with_settings(declared: pb::PutSubscription, settings: Settings) -> pb::PutSu
                 at: Some(at),
                 to_offset: to_offset.unwrap_or(0),
                 key,
+                park,
                 resume_at,
                 reason,
             }

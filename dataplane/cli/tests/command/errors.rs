@@ -225,13 +225,15 @@ fn stdin_lines_before_an_invalid_one_are_written() {
     let error = dev
         .run_with_input(["stream", "append", "orders"], &large)
         .expect_failure(1);
-    let expected = "error: stopped after appending 2 records to orders (next offset 2): standard \
-                    input: line 3 is too long; a record holds at most 1048572 bytes\n";
+    let expected = "error: stopped after appending 2 records to orders (up to line 2, next offset \
+                    2): standard input: line 3 is too long; a record holds at most 1048572 \
+                    bytes\n";
     assert_eq!(error, expected);
     let json = ["stream", "append", "orders", "--format=jsonl"];
-    let error = dev.run_with_input(json, b"{}\n{\n").expect_failure(1);
-    let expected = "error: stopped after appending 1 record to orders (next offset 3): standard \
-                    input: line 2 is not JSON: EOF while parsing an object, at column 1\n";
+    let error = dev.run_with_input(json, b"\n{}\n{\n").expect_failure(1);
+    let expected = "error: stopped after appending 1 record to orders (up to line 2, next offset \
+                    3): standard input: line 3 is not JSON: EOF while parsing an object, at \
+                    column 1\n";
     assert_eq!(error, expected);
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "1\n2\n{}\n");
 }

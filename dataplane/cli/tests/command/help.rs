@@ -338,8 +338,8 @@ fn every_help_example_runs() {
 fn dev_help_groups_its_flags() {
     let expected = [
         "Options: --data-dir --replicas --output --help --version",
-        "Subscription options: --subscribe --archived-only --at-least-once --park-to \
-         --park-max-in-a-row --file --namespace --target",
+        "Subscription options: --subscribe --archived-only --at-least-once --batch --headers-dir \
+         --park-to --park-max-in-a-row --park-after --file --namespace --target",
         "Network options: --listen --admin-listen --local-listen --kafka --ops-listen \
          --allow-host --expose",
         "Object store options: --object-store --store-prefix --store-endpoint --store-region \

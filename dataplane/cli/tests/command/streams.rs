@@ -380,8 +380,8 @@ fn interrupted_append_reports_its_progress() {
     let mut append = ChildGuard(append.spawn().unwrap());
     writeln!(append.0.stdin.as_mut().unwrap(), "tea").unwrap();
     assert_eq!(lines.next(), "tea");
-    let expected = "error: stopped after appending 1 record to orders (next offset 1): \
-                    interrupted\n";
+    let expected = "error: stopped after appending 1 record to orders (up to line 1, next offset \
+                    1): interrupted\n";
     let (code, stderr) = append.interrupt();
     assert_eq!(
         (code, without_delay_notices(&stderr)),

@@ -264,7 +264,7 @@ fn skip_is_confirmed_and_survives_restarts() {
     let position = application.database.lock().unwrap().positions[CURSOR];
     let entry = json!({
         "stream": "orders", "stream_id": position.stream_id, "epoch": position.epoch, "offset": 1,
-        "to_offset": null, "key": null, "resume_at": null, "reason": "test",
+        "to_offset": null, "key": null, "park": false, "resume_at": null, "reason": "test",
     });
     assert_eq!(
         again,

@@ -157,7 +157,7 @@ impl AppendQueue {
     }
 
     /// Returns the next append, if it may be sent now. In-flight producer appends are limited to
-    /// the number that the Writer remembers, so that each retry gets an exact response.
+    /// the number that the Writer remembers, because it refuses to acknowledge an older one again.
     pub(crate) fn next_to_send(&self) -> Option<&pb::AppendRequest> {
         let request = &self.entries.get(self.sent)?.request;
         let full = request.producer.is_some() && self.sent_with_producer >= PRODUCER_BATCHES_MAX;

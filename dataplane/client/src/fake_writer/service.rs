@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::{Stream, StreamExt, stream};
 use pyramid_protocol::checksum::crc32c_append;
 use pyramid_protocol::compression::Frame;
-use pyramid_protocol::limits::{LOCATIONS_PER_READ_MAX, PRODUCER_BATCHES_MAX};
+use pyramid_protocol::limits::{LOCATIONS_PER_READ_MAX, producer_batches_max};
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::read_request::Start;
 use pyramid_protocol::pb::v1::read_response::Item;
@@ -278,7 +278,7 @@ impl Writer for FakeWriterService {
                 instance: producer.instance,
                 next_sequence: producer.next_sequence,
                 existed: known.is_some(),
-                max_in_flight: u32::try_from(PRODUCER_BATCHES_MAX).unwrap(),
+                max_in_flight: u32::try_from(producer_batches_max(&producer.name)).unwrap(),
                 written_crc32c: producer.written_crc32c,
             }))
         })
@@ -523,7 +523,13 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
         }
         if sequence != producer.next_sequence {
             let expected = Detail::ExpectedSequence(producer.next_sequence);
-            return Err(refusal(Reason::OutOfOrder).with_detail(expected));
+            let end = sequence + u64::from(records.count());
+            let refusal = if producer.batches.front().is_some_and(|it| end <= it.0) {
+                Refusal::unknown(Reason::OutOfOrder, "too old to compare")
+            } else {
+                refusal(Reason::OutOfOrder)
+            };
+            return Err(refusal.with_detail(expected));
         }
     }
     if request
@@ -540,7 +546,7 @@ fn write(state: &mut FakeWriterState, request: pb::AppendRequest) -> Result<pb::
         producer
             .batches
             .push_back((sequence, records.count(), first));
-        if producer.batches.len() > PRODUCER_BATCHES_MAX {
+        if producer.batches.len() > producer_batches_max(&producer.name) {
             producer.batches.pop_front();
         }
     }

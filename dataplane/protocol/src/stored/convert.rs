@@ -180,6 +180,7 @@ impl From<api::Skip> for stored::Skip {
             reason,
             to_offset,
             key,
+            park,
         } = message;
         let at = at.map(Into::into);
         let resume_at = resume_at.map(Into::into);
@@ -190,6 +191,7 @@ impl From<api::Skip> for stored::Skip {
             reason,
             to_offset,
             key,
+            park,
         }
     }
 }
@@ -203,6 +205,7 @@ impl From<stored::Skip> for api::Skip {
             reason,
             to_offset,
             key,
+            park,
         } = message;
         let at = at.map(Into::into);
         let resume_at = resume_at.map(Into::into);
@@ -213,6 +216,7 @@ impl From<stored::Skip> for api::Skip {
             reason,
             to_offset,
             key,
+            park,
         }
     }
 }
@@ -222,10 +226,12 @@ impl From<api::Parking> for stored::Parking {
         let api::Parking {
             stream,
             max_in_a_row,
+            after_ms,
         } = message;
         Self {
             stream,
             in_a_row_max: max_in_a_row,
+            after_ms,
         }
     }
 }
@@ -235,10 +241,12 @@ impl From<stored::Parking> for api::Parking {
         let stored::Parking {
             stream,
             in_a_row_max,
+            after_ms,
         } = message;
         Self {
             stream,
             max_in_a_row: in_a_row_max,
+            after_ms,
         }
     }
 }

@@ -29,10 +29,10 @@ const CURSOR_ENTRIES_PER_CASE: u64 = 16;
 const PRODUCER_LIMIT_PERIOD: u64 = 100;
 
 /// The outcomes that a run must cover.
-const OUTCOME_KINDS: [&str; 74] = [
+const OUTCOME_KINDS: [&str; 75] = [
     "Appended",
-    "Duplicate(None",
-    "Duplicate(Some",
+    "Duplicate",
+    "Refused(TooOld",
     "Refused(Voided",
     "Refused(NoStream",
     "Refused(StaleRevision",
@@ -92,6 +92,7 @@ const OUTCOME_KINDS: [&str; 74] = [
     "control Refused(DigestMismatch",
     "control Refused(StreamExists",
     "control Refused(UnknownProducer",
+    "control Refused(ProducerReplaced",
     "control Refused(TooManyProducers",
     "control Refused(NoCursor",
     "control Refused(WrongPosition",
@@ -540,9 +541,9 @@ fn compare_producers(producers: &Producers, model: &ModelStream) {
     );
 }
 
-/// Returns the variant name of an outcome, including its nested refusal or option.
+/// Returns the variant name of an outcome, including its nested refusal.
 fn kind(shown: &str) -> String {
-    let nested = shown.starts_with("Refused(") || shown.starts_with("Duplicate(");
+    let nested = shown.starts_with("Refused(");
     let mut parts = shown.split(['(', ' ', ')']);
     let first = parts.next().unwrap();
     if nested {
@@ -897,7 +898,7 @@ impl EntryGenerator {
             .then(|| id_in_epoch(epoch, any_id % EPOCH_STEP));
         let names = if self.is_fault_free { 1 } else { 4 };
         let name = match self.random_below(names) {
-            3 => "pyramid.temporary/p".to_owned(),
+            3 => format!("pyramid.temporary/p#{}", model.accepted_stamps.len() % 2),
             number => format!("p{number}"),
         };
         let new_id = id_in_epoch(model.epoch, 1 + self.random_below(50));

@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use pyramid_protocol::limits::{PRODUCER_BATCHES_MAX, PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX};
+use pyramid_protocol::limits::{PRODUCER_IDLE_MS, PRODUCERS_PER_STREAM_MAX};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{LogId, Offset};
 use stored::command::Command;
@@ -232,7 +232,7 @@ fn checks_run_in_the_documented_order() {
     log.command(set_closed(ORDERS, true));
     // The duplicate check comes first, even if every other check would fail.
     let again = with_expectation(from(op(ORDERS, 2), 1, 0), 9, 0);
-    let duplicate = AppendOutcome::Duplicate(Some(append_position(5, 7, 0, START_MS)));
+    let duplicate = AppendOutcome::Duplicate(append_position(5, 7, 0, START_MS));
     assert_eq!(log.assert_not_written(again), duplicate);
     // The revision is checked before the closed flag, the producer and the expectation.
     let wrong = with_expectation(from(op(ORDERS, 2), 0, 0), 9, 0);
@@ -505,12 +505,16 @@ fn from(count: u32, instance: u32, sequence: u64) -> Op {
 fn duplicate_at(first: u64, next: u64) -> AppendOutcome {
     let first = Offset::new(first);
     let next = Offset::new(next);
-    AppendOutcome::Duplicate(Some(AppendPosition {
+    AppendOutcome::Duplicate(AppendPosition {
         first,
         next,
         epoch: 0,
         time_ms: START_MS,
-    }))
+    })
+}
+
+fn too_old(expected: u64) -> AppendOutcome {
+    AppendOutcome::Refused(AppendRefusal::TooOld { expected })
 }
 
 fn out_of_order(expected: u64) -> AppendOutcome {
@@ -559,27 +563,23 @@ fn resent_batch_gets_its_original_offsets() {
 }
 
 #[test]
-fn sixteen_batches_are_remembered() {
-    let mut log = TestLog::with_orders(0);
-    log.producer("p", PRODUCER_ID);
-    let max = PRODUCER_BATCHES_MAX as u64;
-    for sequence in 0..max {
-        log.appended(from(1, 1, sequence));
+fn append_before_the_remembered_ones_is_refused() {
+    for (name, max) in [("p", 16), ("pyramid.temporary/p", 80)] {
+        let mut log = TestLog::with_orders(0);
+        log.producer(name, PRODUCER_ID);
+        for sequence in 0..max {
+            log.appended(from(1, 1, sequence));
+        }
+        log.state = State::decode(&log.state.encode()).unwrap();
+        assert_eq!(log.assert_not_written(from(1, 1, 0)), duplicate_at(0, 1));
+        log.appended(from(1, 1, max));
+        assert_eq!(log.assert_not_written(from(1, 1, 0)), too_old(max + 1));
+        assert_eq!(log.assert_not_written(from(1, 1, 1)), duplicate_at(1, 2));
+        // An append that overlaps the remembered batches cannot be one of the forgotten ones.
+        assert_eq!(log.assert_not_written(from(2, 1, 0)), out_of_order(max + 1));
+        log.appended(from(2, 1, max + 1));
+        assert_eq!(log.assert_not_written(from(2, 1, 0)), too_old(max + 3));
     }
-    assert_eq!(log.assert_not_written(from(1, 1, 0)), duplicate_at(0, 1));
-    log.appended(from(1, 1, max));
-    assert_eq!(
-        log.assert_not_written(from(1, 1, 0)),
-        AppendOutcome::Duplicate(None)
-    );
-    assert_eq!(log.assert_not_written(from(1, 1, 1)), duplicate_at(1, 2));
-    // An append that overlaps the remembered batches cannot be one of the forgotten ones.
-    assert_eq!(log.assert_not_written(from(2, 1, 0)), out_of_order(max + 1));
-    log.appended(from(2, 1, max + 1));
-    assert_eq!(
-        log.assert_not_written(from(2, 1, 0)),
-        AppendOutcome::Duplicate(None)
-    );
 }
 
 #[test]
@@ -613,10 +613,7 @@ fn new_instance_fences_old_one_and_continues_the_sequence() {
         log.appended(from(1, 2, sequence));
     }
     assert_eq!(log.assert_not_written(from(2, 1, 0)), fenced);
-    assert_eq!(
-        log.assert_not_written(from(2, 2, 0)),
-        AppendOutcome::Duplicate(None)
-    );
+    assert_eq!(log.assert_not_written(from(2, 2, 0)), too_old(20));
 }
 
 #[test]

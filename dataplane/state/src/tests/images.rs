@@ -53,6 +53,7 @@ fn populated_log() -> TestLog {
             parking: Some(stored::Parking {
                 stream: "p".into(),
                 in_a_row_max: 1,
+                after_ms: 0,
             }),
             ..stored::Subscription::default()
         };

@@ -10,7 +10,7 @@ use pyramid_protocol::pb::stored::v1::{self as stored, ProducerRef};
 use crate::fixture::{
     ORDERS, TestLog, create, epoch, from_producer, init_producer, op, set_closed,
 };
-use crate::size::{PRODUCER_BYTES, STREAM_BYTES, TOMBSTONE_BYTES};
+use crate::size::{PRODUCER_BYTES, STREAM_BYTES, TEMPORARY_PRODUCER_BYTES, TOMBSTONE_BYTES};
 use crate::{
     AppendOutcome, AppendRefusal, ControlOutcome, ControlRefusal, IdleProducers, State, Tenant,
     id_in_epoch,
@@ -335,7 +335,7 @@ fn temporary_producers_replace_only_each_other() {
     assert_eq!(exists, [false, true, true]);
     assert_eq!(
         log.state.memory_bytes(),
-        STREAM_BYTES + (PRODUCERS_PER_STREAM_MAX + 2) * PRODUCER_BYTES,
+        STREAM_BYTES + PRODUCERS_PER_STREAM_MAX * TEMPORARY_PRODUCER_BYTES + 2 * PRODUCER_BYTES,
         "no tombstone is left"
     );
 
@@ -343,6 +343,45 @@ fn temporary_producers_replace_only_each_other() {
     image.streams[0].producers.last_mut().unwrap().name = TEMPORARY_PRODUCER_PREFIX.into();
     let error = State::from_image(image).unwrap_err().to_string();
     assert!(error.ends_with("too many producers"), "{error}");
+}
+
+#[test]
+fn higher_generation_replaces_its_predecessor() {
+    let mut log = TestLog::with_orders(0);
+    let init = |name: &str, id| init_producer(ORDERS, name, id, None);
+    // Only a temporary name has a generation.
+    start(&mut log, init("p#1", 9_000));
+    start(&mut log, init("p#2", 9_001));
+    let first = init("pyramid.temporary/p#9", 9_002);
+    assert_eq!(log.state.growth_bytes(&first), TEMPORARY_PRODUCER_BYTES);
+    start(&mut log, first);
+    log.appended(from_producer(op(ORDERS, 1), 9_002, 1, 0));
+    let second = init("pyramid.temporary/p#10", 9_003);
+    assert_eq!(log.state.growth_bytes(&second), 0);
+    assert_eq!(start(&mut log, second), (9_003, 0));
+    assert_eq!(
+        log.apply_refused(init("pyramid.temporary/p#9", 9_004)),
+        ControlRefusal::ProducerReplaced
+    );
+    assert_eq!(
+        log.assert_not_written(from_producer(op(ORDERS, 1), 9_002, 1, 1)),
+        AppendOutcome::Refused(AppendRefusal::UnknownProducer)
+    );
+
+    // Another identity has its own generations.
+    let mut other = init("pyramid.temporary/p#11", 9_005);
+    if let Command::InitProducer(command) = &mut other {
+        command.identity = "other".into();
+    }
+    start(&mut log, other);
+    // A successor needs no free place.
+    for id in 3..=PRODUCERS_PER_STREAM_MAX as u64 {
+        start(&mut log, init_temporary(id));
+    }
+    start(&mut log, init("pyramid.temporary/p#12", 9_006));
+    let ids = log.orders().producers.iter().map(|(id, _)| id);
+    let ids: Vec<_> = ids.filter(|id| *id >= 9_000).collect();
+    assert_eq!(ids, [9_000, 9_001, 9_005, 9_006]);
 }
 
 #[test]

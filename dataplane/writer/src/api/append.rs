@@ -358,7 +358,7 @@ impl Session {
                 }
                 match conflicting.and_then(|it| it.explain(state, queued.stream_id)) {
                     Some(conflict) => Err(conflict),
-                    None => refusals::append_result(outcome, queued.stream_id, state.epoch()),
+                    None => refusals::append_result(outcome, queued.stream_id),
                 }
             }),
             Err(failure) => Err(self.refusal(failure).for_append(queued.has_producer)),
@@ -762,6 +762,9 @@ fn is_refused_by_state(response: &pb::AppendResponse) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use pyramid_protocol::Offset;
+    use pyramid_state::AppendPosition;
+
     use super::*;
 
     #[test]
@@ -794,7 +797,12 @@ mod tests {
             );
         }
         state.record_queued(false, of(1, 0), 2);
-        state.complete(&Ok(AppendOutcome::Duplicate(None)));
+        state.complete(&Ok(AppendOutcome::Duplicate(AppendPosition {
+            first: Offset::new(0),
+            next: Offset::new(2),
+            epoch: 0,
+            time_ms: 0,
+        })));
         state.record_queued(false, of(1, 2), 2);
         assert!(
             state.is_uncertain,

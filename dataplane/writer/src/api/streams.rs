@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pyramid_protocol::limits::{NAME_BYTES_MAX, PRODUCER_BATCHES_MAX};
+use pyramid_protocol::limits::{NAME_BYTES_MAX, producer_batches_max};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -226,7 +226,8 @@ pub(super) async fn init_producer(
                     instance: ready.instance,
                     next_sequence: ready.next_sequence,
                     existed: ready.known,
-                    max_in_flight: u32::try_from(PRODUCER_BATCHES_MAX).unwrap_or(u32::MAX),
+                    max_in_flight: u32::try_from(producer_batches_max(&request.name))
+                        .unwrap_or(u32::MAX),
                     written_crc32c: ready.written_crc32c,
                 });
             }

@@ -22,23 +22,21 @@ pub(crate) fn append_response(result: Result<pb::Appended, Refusal>) -> pb::Appe
     }
 }
 
-/// Converts the outcome of an append. `epoch` is the current epoch, which is reported for
-/// duplicates whose offsets are no longer known.
+/// Converts the outcome of an append.
 pub(crate) fn append_result(
     outcome: AppendOutcome,
     stream_id: StreamId,
-    epoch: u64,
 ) -> Result<pb::Appended, Refusal> {
     let (written, duplicate) = match outcome {
-        AppendOutcome::Appended(appended) => (Some(appended), false),
+        AppendOutcome::Appended(appended) => (appended, false),
         AppendOutcome::Duplicate(original) => (original, true),
         AppendOutcome::Refused(refused) => return Err(refusal(refused)),
     };
     Ok(pb::Appended {
-        first_offset: written.map(|it| it.first.get()),
-        next_offset: written.map(|it| it.next.get()),
-        epoch: written.map_or(epoch, |it| it.epoch),
-        append_time_ms: written.map_or(0, |it| it.time_ms),
+        first_offset: Some(written.first.get()),
+        next_offset: Some(written.next.get()),
+        epoch: written.epoch,
+        append_time_ms: written.time_ms,
         duplicate,
         stream_id: stream_id.get(),
     })
@@ -51,6 +49,14 @@ pub(crate) fn refusal(refused: AppendRefusal) -> Refusal {
             Reason::NotFound,
             "the stream was deleted while the append was in flight",
         ),
+        AppendRefusal::TooOld { expected } => Refusal::unknown(
+            Reason::OutOfOrder,
+            format!(
+                "this producer used the sequence too long ago to compare the records, so they may \
+                 or may not be in the stream; its next sequence is {expected}"
+            ),
+        )
+        .with_detail(Detail::ExpectedSequence(expected)),
         AppendRefusal::StaleRevision { .. } => Refusal::new(
             Reason::Dropped,
             "the stream was closed or reopened during this session; start a new session",
@@ -354,6 +360,10 @@ pub(crate) fn control_refusal(refused: &ControlRefusal) -> Refusal {
             Reason::UnknownProducer,
             "this producer was removed or lost; read the end of the stream to see what was \
              written, then call InitProducer with allow_restart instead of an id to resume",
+        ),
+        ControlRefusal::ProducerReplaced => Refusal::new(
+            Reason::ProducerFenced,
+            "a higher generation of this producer took over; stop the older one",
         ),
         ControlRefusal::TooManyProducers => too_many_producers(),
         ControlRefusal::NoCursor => Refusal::new(

@@ -1267,7 +1267,7 @@ async fn sequence_gap_or_rewind_reports_expected_sequence() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn last_sixteen_appends_are_remembered() {
+async fn only_the_last_sixteen_appends_are_duplicates() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let producer = writer.init_producer("a", "p", None).await.unwrap();
     let mut session = writer.session().await;
@@ -1287,14 +1287,19 @@ async fn last_sixteen_appends_are_remembered() {
         (again.first_offset, again.next_offset, again.duplicate),
         (Some(1), Some(2), true)
     );
-    let again = session
-        .append(from_producer(&producer, 0, &["x"]))
-        .await
-        .unwrap();
-    assert_eq!(
-        (again.first_offset, again.next_offset, again.duplicate),
-        (None, None, true)
-    );
+    for value in ["x", "other"] {
+        let mut session = writer.session().await;
+        let old = from_producer(&producer, 0, &[value]);
+        let refusal = session.append(old).await.unwrap_err();
+        assert_eq!(
+            (refusal.reason(), refusal.effect(), refusal.retry),
+            (Reason::OutOfOrder, Effect::Unknown, false)
+        );
+        assert_eq!(refusal.detail, Some(Detail::ExpectedSequence(17)));
+    }
+    let resumed = writer.init_producer("a", "p", None).await.unwrap();
+    let next = from_producer(&resumed, resumed.next_sequence, &["y"]);
+    assert_eq!(offsets(session.append(next).await), (17, 18));
     writer.stop().await;
 }
 

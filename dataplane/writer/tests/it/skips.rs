@@ -27,6 +27,7 @@ fn parking(stream: &str) -> pb::Parking {
     pb::Parking {
         stream: stream.into(),
         max_in_a_row: 10,
+        after_ms: 0,
     }
 }
 

@@ -307,8 +307,8 @@ fn duplicate_response_proves_the_append_was_written() {
     history.succeed(
         op,
         OperationResult::Appended {
-            first: None,
-            next: None,
+            first: Some(0),
+            next: Some(1),
             duplicate: true,
         },
     );

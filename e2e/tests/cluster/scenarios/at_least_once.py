@@ -1,6 +1,6 @@
 """The endpoint and the producer of the cluster scenario with at-least-once delivery.
 
-Usage: at_least_once.py endpoint | producer [KEYS]
+Usage: at_least_once.py endpoint [TOKEN] | producer [KEYS]
 """
 
 import json
@@ -18,7 +18,7 @@ APPEND_RECORDS = 4
 APPEND_INTERVAL_SECONDS = 0.1
 
 
-def endpoint():
+def endpoint(token=None):
     """Logs each request in a table that outlives the Pod, and finishes open requests on SIGTERM."""
     from psycopg_pool import ConnectionPool
 
@@ -27,6 +27,8 @@ def endpoint():
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):
             number = int(self.rfile.read(int(self.headers["Content-Length"])))
+            if token and (self.headers["Authorization"], self.headers["Host"]) != (token, "mailer.example"):
+                return self.send_error(401)
             row = [self.headers["ce-id"], self.headers["ce-partitionkey"], number]
             with pool.connection() as db:
                 db.execute("INSERT INTO requests (event, key, number) VALUES (%s, %s, %s)", row)

@@ -16,21 +16,23 @@ const KEYS: u64 = 64;
 const NAMESPACE: &str = "at-least-once";
 const SUBSCRIPTION: &str = "subscriptions.pyramid.dev/orders-projector";
 const ENDPOINT: &str = "deployment/endpoint";
+const TOKEN: &str = "Bearer example";
 
 const STREAM_SPEC: &str = "spec:
   appenders: [{serviceAccount: producer}]
   readers: [{serviceAccount: endpoint}]
 ";
 const SUBSCRIPTION_SPEC: &str = "  serviceAccounts: [endpoint]
-  delivery: {mode: Exclusive, guarantee: AtLeastOnce, shards: 8}
+  delivery: {mode: Exclusive, guarantee: AtLeastOnce, shards: 8, maxConcurrency: 4}
   target: {protocol: HTTP, port: 8081}
 ";
 
 /// The table has no unique key, so that a repeated request is stored and found.
 const SCHEMA: &str = "CREATE TABLE requests (id bigserial, event text, key text, number bigint)";
 
-/// An endpoint that may only read gets each record once and in order per key, through a rolling
-/// deploy and a recreation of its Subscription under load. A replay repeats them with the same ids.
+/// An endpoint that may only read, and that checks a token, gets each record once and in order per
+/// key, through a rolling deploy and a recreation of its Subscription under load. A replay repeats
+/// them with the same ids.
 pub(crate) async fn only_a_replay_repeats_records(cluster: &Cluster) -> anyhow::Result<()> {
     let programs = HostPrograms::find(cluster).await?;
     let shop = Shop::new(cluster, NAMESPACE).await?;
@@ -43,11 +45,24 @@ pub(crate) async fn only_a_replay_repeats_records(cluster: &Cluster) -> anyhow::
     shop.wait_subscribed().await?;
     let database = Database::start(&shop, &programs, SCHEMA).await?;
     let appends = json!({"pyramid.dev/append": "orders"});
-    let consumes = json!({"pyramid.dev/subscriptions": "orders-projector"});
-    let endpoint = deployment(&programs, "endpoint", &consumes, 2)?;
-    shop.apply(&endpoint).await?;
-    shop.apply(&deployment(&programs, "producer", &appends, 1)?)
+    let token = format!("--from-literal=Authorization={TOKEN}");
+    let host = "--from-literal=Host=mailer.example";
+    shop.kubectl(&["create", "secret", "generic", "headers", &token, host])
         .await?;
+    let consumes = json!({
+        "pyramid.dev/subscriptions": "orders-projector",
+        "pyramid.dev/headers-secret": "headers",
+    });
+    let endpoint = deployment(&programs, "endpoint", TOKEN, &consumes, 2)?;
+    shop.apply(&endpoint).await?;
+    shop.apply(&deployment(
+        &programs,
+        "producer",
+        &KEYS.to_string(),
+        &appends,
+        1,
+    )?)
+    .await?;
     wait_for_delivery(&shop, &database).await?;
 
     shop.kubectl(&["rollout", "restart", ENDPOINT]).await?;
@@ -76,11 +91,12 @@ pub(crate) async fn only_a_replay_repeats_records(cluster: &Cluster) -> anyhow::
 fn deployment(
     programs: &HostPrograms,
     name: &str,
+    argument: &str,
     annotations: &Value,
     replicas: u32,
 ) -> anyhow::Result<String> {
     let container = json!({
-        "command": [programs.python, "-c", SCRIPT, name],
+        "command": [programs.python, "-c", SCRIPT, name, argument],
         "securityContext": {"runAsUser": 0},
     });
     let mut object: Value = programs.deployment(name, annotations, container).parse()?;

@@ -1,4 +1,4 @@
-// Drives franz-go. clients.py describes the commands.
+// Drives franz-go or sarama, as its argument says. clients.py describes the commands.
 package main
 
 import (
@@ -14,7 +14,7 @@ import (
 type command struct {
 	Name, Address, Topic, Compression string
 	Acks                              *int
-	Large                             bool
+	Large, Idempotent                 bool
 	StopOnLoss                        bool `json:"stop_on_loss"`
 	Messages                          []struct {
 		Key, Value []byte
@@ -32,6 +32,13 @@ var (
 	}
 )
 
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
 func (c command) client(options ...kgo.Opt) *kgo.Client {
 	if c.Compression != "" {
 		options = append(options, kgo.ProducerBatchCompression(codecs[c.Compression]))
@@ -46,11 +53,7 @@ func (c command) client(options ...kgo.Opt) *kgo.Client {
 	if c.StopOnLoss {
 		options = append(options, kgo.StopProducerOnDataLossDetected())
 	}
-	client, err := kgo.NewClient(append(options, kgo.SeedBrokers(c.Address))...)
-	if err != nil {
-		panic(err)
-	}
-	return client
+	return must(kgo.NewClient(append(options, kgo.SeedBrokers(c.Address))...))
 }
 
 func (c command) send() ([]int64, error) {
@@ -71,7 +74,7 @@ func (c command) send() ([]int64, error) {
 	return offsets, failure
 }
 
-func (c command) run() (offsets []int64, err error) {
+func (c command) runFranzGo() (offsets []int64, err error) {
 	var client *kgo.Client
 	switch c.Name {
 	case "open":
@@ -95,6 +98,8 @@ func (c command) run() (offsets []int64, err error) {
 	case "delete":
 		client = c.client()
 		_, err = kadm.NewClient(client).DeleteTopic(ctx, c.Topic)
+	case "versions":
+		err = c.checkVersions()
 	}
 	if client != nil {
 		client.Close()
@@ -103,12 +108,13 @@ func (c command) run() (offsets []int64, err error) {
 }
 
 func main() {
+	run := map[string]func(command) ([]int64, error){"franz-go": command.runFranzGo, "sarama": command.runSarama}[os.Args[1]]
 	for input := json.NewDecoder(os.Stdin); input.More(); {
 		var next command
 		if err := input.Decode(&next); err != nil {
 			panic(err)
 		}
-		offsets, err := next.run()
+		offsets, err := run(next)
 		response := map[string]any{"offsets": offsets}
 		if err != nil {
 			response["error"] = err.Error()

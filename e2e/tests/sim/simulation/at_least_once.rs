@@ -124,6 +124,7 @@ struct EndpointSimulation {
     /// The task that adds the other replicas after a recovery.
     reconciler: JoinSet<anyhow::Result<usize>>,
     shards: ShardCount,
+    has_batches: bool,
     /// The end of the stream.
     end: Position,
     rng: StdRng,
@@ -131,7 +132,7 @@ struct EndpointSimulation {
 
 /// Runs all incidents, in the order of this seed.
 pub(super) async fn incidents(seed: u64) -> anyhow::Result<EndpointReport> {
-    let mut run = EndpointSimulation::new(seed, Some(PUSH_RECORDS_MAX))?;
+    let mut run = EndpointSimulation::new(seed, Some(PUSH_RECORDS_MAX), seed % 4 >= 2)?;
     timeout(INCIDENT_TIMEOUT, Box::pin(run.start(1))).await??;
     let mut incidents = INCIDENTS;
     incidents.shuffle(&mut run.rng);
@@ -149,7 +150,7 @@ pub(super) async fn incidents(seed: u64) -> anyhow::Result<EndpointReport> {
 /// Delivers a backlog in 8 shards, with syncs of 2 ms and the pusher's defaults.
 pub(super) async fn rate(seed: u64) -> anyhow::Result<EndpointRate> {
     const APPENDS: u64 = 32;
-    let mut run = EndpointSimulation::new(seed, None)?;
+    let mut run = EndpointSimulation::new(seed, None, false)?;
     run.pushers = run
         .pushers
         .into_iter()
@@ -184,7 +185,7 @@ pub(super) async fn rate(seed: u64) -> anyhow::Result<EndpointRate> {
 }
 
 impl EndpointSimulation {
-    fn new(seed: u64, push_records_max: Option<u32>) -> anyhow::Result<Self> {
+    fn new(seed: u64, push_records_max: Option<u32>, has_batches: bool) -> anyhow::Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
         let network = SimNetwork::new(rng.random(), Duration::from_millis(1));
         let machine = SimMachine::new(&SIZES, &network, rng.random())?;
@@ -194,6 +195,7 @@ impl EndpointSimulation {
         for pod in 0..PODS_MAX {
             let mut target = webhook::target(pod);
             target.limits.push_records_max = push_records_max;
+            target.batch = has_batches;
             let pusher = SimPusher::new(
                 pod,
                 writer.addresses(),
@@ -211,6 +213,7 @@ impl EndpointSimulation {
             endpoints: JoinSet::new(),
             reconciler: JoinSet::new(),
             shards: ShardCount::new(1)?,
+            has_batches,
             end: Position::default(),
             rng,
         })
@@ -374,7 +377,9 @@ impl EndpointSimulation {
             }
             Incident::KillEndpoint => {
                 // Only the response in flight is lost.
-                repeats_max = self.shards.get() as usize;
+                if !self.has_batches {
+                    repeats_max = self.shards.get() as usize;
+                }
                 self.network.close_host(Host::Application(pod));
                 self.advance(FAULT_TIME).await?;
                 self.start_endpoint(pod);

@@ -34,7 +34,7 @@ pub(super) enum Reply {
 
 /// Checks the requests to all pods, and chooses the replies.
 pub(super) trait WebhookHandler: Send + 'static {
-    /// Checks a request, and returns the number of its record. An error fails the run.
+    /// Checks a request, and returns the number of its first record. An error fails the run.
     fn receive(&mut self, pod: usize, head: &Parts, body: &[u8]) -> anyhow::Result<usize>;
 
     /// Chooses the reply to a request that was received a moment ago.

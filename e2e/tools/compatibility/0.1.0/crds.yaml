@@ -792,12 +792,14 @@ pyramid.dev/v1 Subscription:
             default: {guarantee: ExactlyOnce, mode: Broadcast, pushTimeoutSeconds: 30, shards: 1}
             properties:
               archivedOnly: {type: boolean}
+              batch: {type: boolean}
               guarantee:
                 default: ExactlyOnce
                 enum: [ExactlyOnce, AtLeastOnce]
                 type: string
                 x-kubernetes-validations:
                 - {rule: self == oldSelf}
+              maxConcurrency: {format: int32, maximum: 64, minimum: 1, type: integer}
               maxPushBytes: {format: int32, maximum: 3145728, minimum: 1, type: integer}
               maxPushRecords: {format: int32, maximum: 1000000, minimum: 1, type: integer}
               mode:
@@ -817,6 +819,7 @@ pyramid.dev/v1 Subscription:
             type: object
           onReject:
             properties:
+              afterSeconds: {format: int32, maximum: 604800, minimum: 1, type: integer}
               maxInARow: {default: 10, format: int32, maximum: 1000, minimum: 1, type: integer}
               parkTo:
                 properties:
@@ -845,6 +848,7 @@ pyramid.dev/v1 Subscription:
                   - {rule: size(bytes(self)) - 2 * (size(self.split('%')) - 1) <= 2048}
                 namespace: {maxLength: 63, pattern: '^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$', type: string}
                 offset: {format: int64, minimum: 0, type: integer}
+                park: {type: boolean}
                 reason:
                   maxLength: 256
                   minLength: 1
@@ -927,7 +931,7 @@ pyramid.dev/v1 Subscription:
             default: {port: 50051, protocol: GRPC}
             properties:
               healthPath: {maxLength: 128, minLength: 1, pattern: '^/[A-Za-z0-9/._~-]*$', type: string}
-              path: {maxLength: 128, minLength: 1, pattern: '^/[A-Za-z0-9/._~-]*$', type: string}
+              path: {maxLength: 512, minLength: 1, pattern: '^/[A-Za-z0-9/._~-]*([?][A-Za-z0-9/._~%&=+-]+)?$', type: string}
               port:
                 default: 50051
                 format: int32
@@ -949,6 +953,8 @@ pyramid.dev/v1 Subscription:
         - {rule: '!has(self.onReject) || !has(self.streams) || !self.streams.exists(s, s.name == self.onReject.parkTo.name && s.__namespace__ == self.onReject.parkTo.__namespace__)'}
         - {rule: '!has(self.streams) || self.streams.size() * self.delivery.shards <= 1024'}
         - {rule: '!has(self.target.healthPath) || self.delivery.guarantee == ''AtLeastOnce'''}
+        - {rule: '!has(self.onReject) || !has(self.onReject.afterSeconds) || self.delivery.guarantee == ''AtLeastOnce'''}
+        - {rule: '!has(self.delivery.batch) || !self.delivery.batch || self.delivery.guarantee == ''AtLeastOnce'''}
         - {rule: self.delivery.guarantee != 'AtLeastOnce' || (self.delivery.mode == 'Exclusive' && self.target.protocol == 'HTTP')}
     required: [spec]
     type: object

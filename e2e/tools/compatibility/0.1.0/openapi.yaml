@@ -369,6 +369,7 @@ components:
         safe_offset: {type: integer, format: int64}
         expected_sequence: {type: integer, format: int64}
         record_count: {type: integer, format: int64}
+        next_line: {type: integer, format: int64}
         wait_for: {$ref: '#/components/schemas/Position'}
         cursor_value:
           type: [string, 'null']

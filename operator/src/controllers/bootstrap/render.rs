@@ -105,11 +105,13 @@ pub(crate) fn route(
         port: target.port.try_into().ok()?,
         http_path: target.http_path().map(str::to_owned),
         at_least_once: delivery.guarantee == Guarantee::AtLeastOnce,
+        batch: delivery.batch,
         health_path: target.health_path.clone(),
         first_stream: first_stream.map(|it| format!("{}/{}", it.namespace_or(&own), it.name)),
         limits: PushLimits {
             push_records_max: delivery.max_push_records.map(i32::unsigned_abs),
             push_bytes_max: delivery.max_push_bytes.map(i32::unsigned_abs),
+            concurrency_max: delivery.max_concurrency.map(i32::unsigned_abs),
         },
     })
 }
@@ -377,7 +379,8 @@ spec: {{streams: [{{name: orders}}], target: {{port: {port}}}}}"
     #[test]
     fn route_has_the_path_and_the_limits() {
         let yaml = "metadata: {name: s}
-spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2, maxPushBytes: 3}}";
+spec: {target: {protocol: HTTP, port: 1, path: /a},
+  delivery: {maxPushRecords: 2, maxPushBytes: 3, maxConcurrency: 4, batch: true}}";
         let writer = WriterName {
             namespace: "a".into(),
             name: "w".into(),
@@ -385,9 +388,11 @@ spec: {target: {protocol: HTTP, port: 1, path: /a}, delivery: {maxPushRecords: 2
         let limits = PushLimits {
             push_records_max: Some(2),
             push_bytes_max: Some(3),
+            concurrency_max: Some(4),
         };
         let expected = SubscriptionRoute {
             http_path: Some("/a".into()),
+            batch: true,
             limits,
             ..route_at(1)
         };

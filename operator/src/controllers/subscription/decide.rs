@@ -663,6 +663,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         let parking = pb::Parking {
             stream: "shop/parked".into(),
             max_in_a_row: 10,
+            after_ms: 0,
         };
         assert_eq!((put.skips.len(), &*put.retry_token), (1, "token"));
         assert_eq!(put.parking, Some(parking));

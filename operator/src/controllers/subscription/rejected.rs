@@ -35,6 +35,7 @@ pub(super) fn skips(
                     .to_offset
                     .map_or(0, |offset| offset.try_into().unwrap_or(0)),
                 key: key::parse(&skip.key).map_err(|error| format!("spec.skips: {error}"))?,
+                park: skip.park,
             });
         }
     }
@@ -68,17 +69,14 @@ pub(super) fn retry_token(subscription: &Subscription) -> String {
 pub(super) fn parking(subscription: &Subscription, streams: &[String]) -> Option<pb::Parking> {
     let (namespace, name) = parking_target(subscription)?;
     let stream = format!("{namespace}/{name}");
-    let max_in_a_row = subscription
-        .spec
-        .on_reject
-        .as_ref()?
-        .max_in_a_row
-        .try_into()
-        .ok()?;
+    let on_reject = subscription.spec.on_reject.as_ref()?;
+    let max_in_a_row = on_reject.max_in_a_row.try_into().ok()?;
+    let after_seconds = on_reject.after_seconds.map_or(0, i32::unsigned_abs);
     let is_valid = stream.parse::<StreamName>().is_ok() && !streams.contains(&stream);
     is_valid.then_some(pb::Parking {
         stream,
         max_in_a_row,
+        after_ms: after_seconds.saturating_mul(1_000),
     })
 }
 
@@ -166,7 +164,8 @@ mod tests {
     #[test]
     fn only_skips_of_declared_streams_are_passed() {
         let subscription = subscription(
-            "{skips: [{stream: a, streamID: 7, epoch: 0, offset: 3, toOffset: 6, key: k%00, reason: bad},
+            "{skips: [{stream: a, streamID: 7, epoch: 0, offset: 3, toOffset: 6, key: k%00,
+               park: true, reason: bad},
               {stream: gone, streamID: 8, epoch: 0, offset: 3, reason: bad},
               {stream: a, namespace: web, streamID: 9, epoch: 1, offset: 4, toOffset: 8, reason: lost,
                resumeAt: {streamID: 9, epoch: 2, offset: 1}}]}",
@@ -189,6 +188,7 @@ mod tests {
             pb::Skip {
                 to_offset: 6,
                 key: "k\0".into(),
+                park: true,
                 ..skip("shop/a", at(7, 0, 3), None, "bad")
             },
             pb::Skip {
@@ -222,11 +222,14 @@ mod tests {
 
     #[test]
     fn source_is_never_declared_as_the_target() {
-        let parks = subscription("{onReject: {parkTo: {name: a, namespace: shop}, maxInARow: 3}}");
+        let parks = subscription(
+            "{onReject: {parkTo: {name: a, namespace: shop}, maxInARow: 3, afterSeconds: 2}}",
+        );
         assert_eq!(parking(&parks, &["shop/a".into()]), None);
         let expected = pb::Parking {
             stream: "shop/a".into(),
             max_in_a_row: 3,
+            after_ms: 2_000,
         };
         assert_eq!(parking(&parks, &["shop/b".into()]), Some(expected));
     }

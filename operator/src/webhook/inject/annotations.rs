@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_crds::annotation::{
-    APPEND, FALSE, INJECT, INJECTED_BY, KAFKA, PUSHER_CPU_LIMIT as CPU_LIMIT,
+    APPEND, FALSE, HEADERS_SECRET, INJECT, INJECTED_BY, KAFKA, PUSHER_CPU_LIMIT as CPU_LIMIT,
     PUSHER_CPU_REQUEST as CPU_REQUEST, PUSHER_MEMORY_LIMIT as MEMORY_LIMIT,
     PUSHER_MEMORY_REQUEST as MEMORY_REQUEST, PUSHER_REQUESTS, READINESS, SUBSCRIPTIONS, TRUE,
 };
@@ -15,12 +15,13 @@ use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, SUBSCRIPTIONS_MAX};
 /// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";
 /// The annotations that users may set.
-pub(super) const KNOWN_ANNOTATIONS: [&str; 9] = [
+pub(super) const KNOWN_ANNOTATIONS: [&str; 10] = [
     SUBSCRIPTIONS,
     APPEND,
     KAFKA,
     INJECT,
     READINESS,
+    HEADERS_SECRET,
     CPU_REQUEST,
     CPU_LIMIT,
     MEMORY_REQUEST,
@@ -57,6 +58,8 @@ pub(super) struct InjectionRequest {
     /// Whether the pusher serves Kafka producers.
     pub(super) kafka: bool,
     pub(super) readiness: Readiness,
+    /// The Secret with the headers of HTTP requests, in the Pod's namespace.
+    pub(super) headers_secret: Option<String>,
     pub(super) cpu: ResourceOverride,
     pub(super) memory: ResourceOverride,
     /// Up to [`UNKNOWN_WARNINGS_MAX`] unknown annotations with the Pyramid prefix.
@@ -129,6 +132,7 @@ impl InjectionRequest {
             append: read_append(append.unwrap_or_default())?,
             kafka: value(KAFKA).map_or(Ok(false), read_kafka)?,
             readiness: value(READINESS).map_or(Ok(Readiness::default()), read_readiness)?,
+            headers_secret: value(HEADERS_SECRET).map(read_secret_name).transpose()?,
             cpu: ResourceOverride {
                 request: value(CPU_REQUEST)
                     .map(|text| read_cpu(CPU_REQUEST, text))
@@ -278,6 +282,12 @@ fn read_kafka(text: &str) -> Result<bool, InjectionRefusal> {
             "use \"true\", or remove the annotation",
         ))
     }
+}
+
+fn read_secret_name(text: &str) -> Result<String, InjectionRefusal> {
+    let hint = "use the name of one Secret in the pod's namespace";
+    check_names(HEADERS_SECRET, &[text], name_error, hint)?;
+    Ok(text.to_owned())
 }
 
 fn read_readiness(text: &str) -> Result<Readiness, InjectionRefusal> {
@@ -734,8 +744,8 @@ mod tests {
             );
         }
         let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
-             subscriptions, append, kafka, inject, readiness, pusher-cpu-request, \
-             pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
+             subscriptions, append, kafka, inject, readiness, headers-secret, \
+             pusher-cpu-request, pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
         assert_eq!(unknown_annotation_warning("pyramid.dev/appendwxyz"), all);
     }
 }

@@ -23,12 +23,16 @@ const TOKEN_VOLUME: &str = "pyramid-token";
 const IDENTITY_VOLUME: &str = "pyramid-identity";
 /// An empty volume that masks the path at which the Pod's API token would be mounted.
 const NO_TOKEN_VOLUME: &str = "pyramid-no-token";
+/// The Secret with request headers, if the Pod names one.
+const HEADERS_VOLUME: &str = "pyramid-headers";
+const HEADERS_DIR: &str = "/var/run/pyramid/headers";
 /// The names of the injected volumes.
-pub(super) const VOLUMES: [&str; 4] = [
+pub(super) const VOLUMES: [&str; 5] = [
     BOOTSTRAP_VOLUME,
     TOKEN_VOLUME,
     IDENTITY_VOLUME,
     NO_TOKEN_VOLUME,
+    HEADERS_VOLUME,
 ];
 /// The injected volumes that are local to the node. Their content is not needed after the Pod
 /// exits.
@@ -55,13 +59,10 @@ impl PusherTemplate {
             injected_by: String::new(),
         };
         let resources = template.pusher.resources.clone();
-        let blank = template.build_container(
-            &InjectionRequest::default(),
-            DEFAULT_GRACE_SECONDS,
-            &resources,
-        );
+        let requested = InjectionRequest::default();
+        let blank = template.build_container(&requested, DEFAULT_GRACE_SECONDS, &resources);
         let secrets = &template.pusher.image_pull_secrets;
-        let all = json!({ "container": blank, "volumes": volumes(), "secrets": secrets });
+        let all = json!({ "container": blank, "volumes": volumes(&requested), "secrets": secrets });
         let digest = Sha256::digest(all.to_string().as_bytes());
         let hash = hex::encode(digest.get(..4).unwrap_or_default());
         template.injected_by = format!("{version}/{hash}");
@@ -156,22 +157,27 @@ impl PusherTemplate {
                 "seccompProfile": { "type": "RuntimeDefault" },
             },
             "terminationMessagePolicy": "FallbackToLogsOnError",
-            "volumeMounts": [
-                {
-                    "name": BOOTSTRAP_VOLUME,
-                    "mountPath": "/etc/pyramid/bootstrap",
-                    "readOnly": true,
-                },
-                { "name": TOKEN_VOLUME, "mountPath": "/var/run/pyramid/token", "readOnly": true },
-                { "name": IDENTITY_VOLUME, "mountPath": "/var/run/pyramid/identity" },
-                {
-                    "name": NO_TOKEN_VOLUME,
-                    "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount",
-                    "readOnly": true,
-                },
-            ],
+            "volumeMounts": mounts(requested),
         })
     }
+}
+
+fn mounts(requested: &InjectionRequest) -> Vec<Value> {
+    let read_only =
+        |name: &str, path: &str| json!({ "name": name, "mountPath": path, "readOnly": true });
+    let mut mounts = vec![
+        read_only(BOOTSTRAP_VOLUME, "/etc/pyramid/bootstrap"),
+        read_only(TOKEN_VOLUME, "/var/run/pyramid/token"),
+        json!({ "name": IDENTITY_VOLUME, "mountPath": "/var/run/pyramid/identity" }),
+        read_only(
+            NO_TOKEN_VOLUME,
+            "/var/run/secrets/kubernetes.io/serviceaccount",
+        ),
+    ];
+    if requested.headers_secret.is_some() {
+        mounts.push(read_only(HEADERS_VOLUME, HEADERS_DIR));
+    }
+    mounts
 }
 
 /// Returns the pusher's environment variables. Empty lists are omitted.
@@ -196,6 +202,13 @@ fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec
         (
             "PYRAMID_KAFKA",
             requested.kafka.then(|| format!("127.0.0.1:{KAFKA_PORT}")),
+        ),
+        (
+            "PYRAMID_HEADERS_DIR",
+            requested
+                .headers_secret
+                .as_ref()
+                .map(|_| HEADERS_DIR.to_owned()),
         ),
         ("PYRAMID_OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
         ("PYRAMID_GRACE_SECONDS", Some(grace_seconds.to_string())),
@@ -252,8 +265,8 @@ fn apply_override(
 }
 
 /// Returns the volumes that the pusher mounts.
-pub(super) fn volumes() -> Vec<Value> {
-    vec![
+pub(super) fn volumes(requested: &InjectionRequest) -> Vec<Value> {
+    let mut volumes = vec![
         json!({
             "name": BOOTSTRAP_VOLUME,
             // The Pod may start before the operator has created the ConfigMap.
@@ -279,5 +292,10 @@ pub(super) fn volumes() -> Vec<Value> {
         // The mount is read-only. A size limit could only evict the Pod, because even an empty
         // directory takes space on most file systems.
         json!({ "name": NO_TOKEN_VOLUME, "emptyDir": {} }),
-    ]
+    ];
+    // The kubelet reads the Secret, so the operator needs no right to it.
+    if let Some(name) = &requested.headers_secret {
+        volumes.push(json!({ "name": HEADERS_VOLUME, "secret": { "secretName": name } }));
+    }
+    volumes
 }

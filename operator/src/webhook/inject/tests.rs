@@ -727,6 +727,26 @@ fn kafka_annotation_opens_and_reserves_its_port() {
 }
 
 #[test]
+fn headers_secret_is_mounted_only_in_the_pusher() {
+    let with = |name: &str| {
+        pod(
+            &json!({ "pyramid.dev/append": "*", "pyramid.dev/headers-secret": name }),
+            &json!({ "containers": [{ "name": "app" }] }),
+        )
+    };
+    let spec = &injected_pod(&with("token"))["spec"];
+    let last = |list: &Value| list.as_array().unwrap().last().cloned().unwrap();
+    let volume = json!({ "name": "pyramid-headers", "secret": { "secretName": "token" } });
+    assert_eq!(last(&spec["volumes"]), volume);
+    let pusher = &spec["initContainers"][0];
+    let path = &last(&pusher["volumeMounts"])["mountPath"];
+    let variable = json!({ "name": "PYRAMID_HEADERS_DIR", "value": path });
+    assert!(pusher["env"].as_array().unwrap().contains(&variable));
+    assert_eq!(spec["containers"][0].get("volumeMounts"), None);
+    assert!(refusal_message(&with("other/token")).contains("the pod's namespace"));
+}
+
+#[test]
 fn reserved_container_name_is_refused() {
     let text = "container \"pyramid-pusher\" was not injected by the operator; rename it";
     for list in ["containers", "initContainers"] {

@@ -8,7 +8,9 @@ use pyramid_protocol::{Offset, Position, PositionToken};
 use super::status::Activity;
 use super::{Delivery, Phase};
 use crate::application::negotiation::{PushSummary, StreamView};
-use crate::delivery::action::{Action, Effect, Inputs, Probe, Purpose, Push, Rejection, Slot};
+use crate::delivery::action::{
+    Action, Effect, Inputs, Probe, Purpose, Push, Rejection, RejectionCause, Slot,
+};
 use crate::delivery::archive::{ARCHIVE_IS_LATE, ArchiveGoal, ArchiveOutcome};
 use crate::delivery::halt::{
     Halt, HaltReason, HaltedShards, RefusalAction, check_against_leader, classify_refused_read,
@@ -59,9 +61,10 @@ impl Delivery {
         if !self.may_continue(inputs) {
             return None;
         }
+        let is_manual = rejection.cause == RejectionCause::Skip;
         let Some(target) = &self.settings.parking else {
-            self.halt_on_record(rejection, None);
-            return None;
+            let not_parked = is_manual.then_some(NotParked::NoTarget);
+            return self.give_up_parking(rejection, not_parked, inputs);
         };
         if let Phase::Delivering {
             buffer: None,
@@ -78,16 +81,21 @@ impl Delivery {
         };
         let rejected = RejectedRecord {
             key: &self.key,
-            at: rejection.at,
+            at: Position {
+                epoch: rejection.named_epoch,
+                ..rejection.at
+            },
             record,
             reason: &rejection.reason,
         };
-        match target.request(rejected, self.omissions.parked_in_a_row()) {
+        let in_a_row = if is_manual {
+            0
+        } else {
+            self.omissions.parked_in_a_row()
+        };
+        match target.request(rejected, in_a_row) {
             Ok(request) => Some(Action::Park(rejection, request)),
-            Err(not_parked) => {
-                self.halt_on_record(rejection, Some(not_parked));
-                None
-            }
+            Err(not_parked) => self.give_up_parking(rejection, Some(not_parked), inputs),
         }
     }
 
@@ -100,7 +108,7 @@ impl Delivery {
         let target = self.settings.parking.as_ref()?.stream.clone();
         match result {
             Ok(appended) => {
-                let Rejection { at, reason } = rejection;
+                let Rejection { at, reason, .. } = rejection;
                 let copy = ArchiveGoal::after(target.clone(), &appended);
                 self.omissions.record_copy(at, copy);
                 self.report_parked(appended.append_time_ms);
@@ -108,8 +116,8 @@ impl Delivery {
                 None
             }
             Err(refusal) if is_permanent(&refusal) => {
-                self.halt_on_record(rejection, Some(NotParked::Refused(refusal.message)));
-                None
+                let not_parked = NotParked::Refused(refusal.message);
+                self.give_up_parking(rejection, Some(not_parked), inputs)
             }
             // The record is pushed again, and parked if it is rejected again.
             Err(refusal) => {
@@ -157,7 +165,20 @@ impl Delivery {
         self.back_off(error, inputs)
     }
 
-    fn halt_on_record(&mut self, rejection: Rejection, not_parked: Option<NotParked>) {
+    /// Halts on a record that is not parked, or retries it if it has only kept failing.
+    fn give_up_parking(
+        &mut self,
+        rejection: Rejection,
+        not_parked: Option<NotParked>,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        if let (RejectionCause::Timer, Some(why)) = (rejection.cause, &not_parked) {
+            let error = format!(
+                "the record is not parked, because {why}; {}",
+                rejection.reason
+            );
+            return Some(self.retry_parking(rejection.at.offset, &error, inputs));
+        }
         let record = self.buffer().and_then(ReadBuffer::first_record);
         // A slice would keep the whole batch in memory.
         let key = record.map(|record| Bytes::copy_from_slice(&record.key));
@@ -167,6 +188,7 @@ impl Delivery {
             reason: rejection.reason,
             not_parked,
         }));
+        None
     }
 
     /// Handles the error that has ended a read at the application's position.

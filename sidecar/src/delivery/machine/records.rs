@@ -12,9 +12,9 @@ use super::status::Activity;
 use super::{Delivery, Phase};
 use crate::application::cursor_request;
 use crate::application::negotiation::{PushSummary, records_before};
-use crate::delivery::action::{Action, Inputs, Purpose, Push, Rejection, Slot};
+use crate::delivery::action::{Action, Inputs, Purpose, Push, Rejection, RejectionCause, Slot};
 use crate::delivery::archive::ArchiveGoal;
-use crate::delivery::parking::Omission;
+use crate::delivery::parking::{MANUAL_PARKING_REASON, Omission};
 use crate::delivery::skips::first_run;
 use crate::read::buffer::{PushContent, ReadBuffer};
 use crate::status::WaitCause;
@@ -30,6 +30,8 @@ const WAIT_CAUSE_INTERVAL: Duration = Duration::from_secs(10);
 enum Selection {
     Push(PushContent),
     Omit(Omission),
+    /// An administrator wants the first one parked.
+    Park,
     /// The first one is parked, but a recovery could still lose its copy.
     AwaitCopy(ArchiveGoal),
     /// A skip of an earlier epoch may or may not apply to them.
@@ -133,13 +135,17 @@ impl Delivery {
             let records = records_before(&buffer.next_push(usize::MAX, u64::MAX)?.runs, end);
             return Ok(Selection::Omit(Omission::Skipped { records, end }));
         }
+        // A plain skip comes first, because it is the way past a record that cannot be parked.
+        if skips.parks(first) {
+            return Ok(Selection::Park);
+        }
         let offsets_max = skips
             .offsets_max(first)
             .min(self.size.offsets_max(first.offset));
         if offsets_max == 0 {
             return Ok(Selection::WaitForSkip);
         }
-        let records_max = if self.is_at_least_once() {
+        let records_max = if self.posts_single_records() {
             // Each record has its own request, so a smaller push would fail in the same way.
             u64::from(UNSTORED_RECORDS_MAX)
         } else {
@@ -176,6 +182,10 @@ impl Delivery {
             (Ok(Selection::AwaitCopy(copy)), _) => {
                 self.report_push(&PushContent::empty(first));
                 Action::AwaitArchive(copy)
+            }
+            (Ok(Selection::Park), _) => {
+                let reason = MANUAL_PARKING_REASON.to_owned();
+                self.reserve_parking(Rejection::new(first, RejectionCause::Skip, reason))
             }
             (_, Some(rejection)) => self.reserve_parking(rejection),
             (Ok(Selection::Push(content)), None) => {
@@ -223,7 +233,7 @@ impl Delivery {
             omitted: content.omitted,
             ..cursor_request::empty(&self.key, base, content.next)
         };
-        let per_request = if self.is_at_least_once() {
+        let per_request = if self.posts_single_records() {
             1
         } else {
             content.records

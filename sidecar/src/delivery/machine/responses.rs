@@ -6,10 +6,10 @@ use pyramid_protocol::{Position, ShardCount};
 
 use super::{Delivery, RECOVERY_PUSHES};
 use crate::application::negotiation::{
-    PushAction, PushOutcome, PushSummary, has_advanced, next_step, records_before,
+    PushAction, PushOutcome, PushSummary, has_advanced, next_step, records_before, truncate_reason,
 };
 use crate::application::{self, PushFailure};
-use crate::delivery::action::{Action, Effect, FinishedPush, Inputs, Rejection};
+use crate::delivery::action::{Action, Effect, FinishedPush, Inputs, Rejection, RejectionCause};
 use crate::delivery::claims::Claim;
 use crate::delivery::halt::{Halt, HaltReason};
 use crate::delivery::position_checks::{CheckCause, must_check_all};
@@ -119,7 +119,7 @@ impl Delivery {
                     offset,
                     ..pushed.next
                 };
-                Some(self.reserve_parking(Rejection { at, reason }))
+                Some(self.reserve_parking(Rejection::new(at, RejectionCause::Response, reason)))
             }
         }
     }
@@ -171,7 +171,7 @@ impl Delivery {
             // The timeout applies to each request.
             let requests = u32::try_from(records)
                 .ok()
-                .filter(|_| self.is_at_least_once());
+                .filter(|_| self.posts_single_records());
             let took = took / requests.unwrap_or(1);
             self.size
                 .record_accepted(records, took, self.settings.push_timeout);
@@ -259,6 +259,10 @@ impl Delivery {
         took: Duration,
         inputs: &Inputs<'_>,
     ) -> Option<Action> {
+        let blames_record = matches!(error, application::Error::RecordFailed { .. });
+        if !blames_record {
+            self.failures.record_timer.pause();
+        }
         if *error == application::Error::PositionsLost {
             self.forget_position();
             self.enter_halt(Halt::reviewed(HaltReason::Shards(
@@ -274,11 +278,26 @@ impl Delivery {
             let wait = self.failures.delays.after_failure(inputs.entropy);
             return Some(Action::BackOff(wait));
         }
-        // The endpoint has received none of the later records.
-        let pushed = &pushed.first_only();
+        let first_only = pushed.first_only();
+        // Without batches, the endpoint has received none of the later records.
+        let pushed = if self.posts_batches {
+            pushed
+        } else {
+            &first_only
+        };
         self.progress.push_records = pushed.records();
+        if blames_record {
+            return self.handle_record_failure(pushed, error, inputs);
+        }
         let application::Error::NotReady { retry_after, .. } = error else {
-            return Some(self.handle_error(pushed, error, inputs));
+            let retry = self.handle_error(pushed, error, inputs);
+            if let application::Error::Failed { advice, .. } = error
+                && let Some(failed) = &mut self.failures.push
+            {
+                // The status must not advise skipping a record that the endpoint has never read.
+                failed.record_fails &= *advice != application::SEND_TOKEN;
+            }
+            return Some(retry);
         };
         self.effects.push(Effect::Responded {
             outcome: PushOutcome::NotReady,
@@ -288,6 +307,39 @@ impl Delivery {
         self.record_failure(pushed, RetryCause::NotReady, &error.to_string());
         let wait = self.failures.delays.after_failure(inputs.entropy);
         Some(self.retry_after(wait.max(*retry_after), inputs))
+    }
+
+    /// Handles an error of an endpoint that a record may have caused. A batch is halved until one
+    /// record is left, and that one is parked once it has failed for long enough.
+    fn handle_record_failure(
+        &mut self,
+        pushed: &PushSummary,
+        error: &application::Error,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        self.effects.push(Effect::PushFailed(PushFailure::Failed));
+        if pushed.records() > 1 {
+            self.size.record_failure(pushed.records(), false);
+            return None;
+        }
+        let at = Position {
+            offset: pushed.first(),
+            ..pushed.next
+        };
+        let failed_for = self.failures.record_timer.record(at, inputs.now);
+        let parking = self.settings.parking.as_ref();
+        let due = parking.filter(|it| it.after.is_some_and(|after| failed_for >= after));
+        let error = match due.map(|it| it.check(self.omissions.parked_in_a_row())) {
+            Some(Ok(())) => {
+                let reason = format!("it has failed for {} s: {error}", failed_for.as_secs());
+                let rejection = Rejection::new(at, RejectionCause::Timer, truncate_reason(reason));
+                return Some(self.reserve_parking(rejection));
+            }
+            Some(Err(why)) => format!("the record is not parked, because {why}: {error}"),
+            None => error.to_string(),
+        };
+        let cause = RetryCause::Push(PushFailure::Failed);
+        Some(self.retry_smaller(pushed, cause, &error, inputs))
     }
 
     /// Handles a push without a response. If the application has applied it, the next push finds out.

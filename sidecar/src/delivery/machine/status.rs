@@ -48,11 +48,14 @@ impl Delivery {
             let is_only_error = crashes || failed.error == message;
             state == PushState::Retrying && failed.record_fails && is_only_error
         });
+        let parking = self.settings.parking.as_ref();
+        let can_park = parking.is_some_and(|it| it.refusal.is_none());
         let progress = &self.progress;
         PushStatus {
             keeps_failing: state == PushState::Retrying && self.failures.keeps_failing,
-            failing_record_message: failing_record
-                .map(|failed| failing_record_message(&self.key, failed.first_offset, &message)),
+            failing_record_message: failing_record.map(|failed| {
+                failing_record_message(&self.key, failed.first_offset, &message, can_park)
+            }),
             state,
             message,
             failed_push: self.failures.push.clone(),
@@ -176,7 +179,7 @@ impl Delivery {
         self.progress.activity = Activity::Pushing;
         // The adapter has failed on one record, however many the retry has.
         let is_retry = self.failures.push.is_some() && content.records > 0;
-        if !(is_retry && self.is_at_least_once()) {
+        if !(is_retry && self.posts_single_records()) {
             self.progress.push_records = content.records;
         }
     }

@@ -9,13 +9,14 @@ use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Records, records};
-use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
+use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use super::cloudevents;
 use super::problem::Problem;
 use super::{cursor, key};
+use crate::cloudevents::{self, parse_structured};
 use crate::event_attributes::{EVENT_TYPE_PREFIX, media_type};
+use crate::json_fields::check_field_count;
 
 /// The request headers of W3C Trace Context, which are kept with each record.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
@@ -23,9 +24,6 @@ const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 const HEADER_PREFIX: &str = "pyramid-header-";
 /// The content type that `curl --data` sends for any body. It is not stored.
 const CURL_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
-
-/// The number of attributes or headers above which they are not even parsed.
-const FIELDS_MAX: usize = 1_000;
 
 /// The first bytes of gzip, from RFC 1952.
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
@@ -48,8 +46,15 @@ impl RecordDefaults {
         })
     }
 
-    /// Adds the key and the headers that `record` lacks, and encodes it.
-    fn encode_into(&self, mut record: pb::Record, bytes: &mut Vec<u8>) {
+    /// Adds the key and the headers that `record` lacks, encodes it, and validates it. An error names
+    /// its `place` in the body, such as "line 7", and can leave the record in `bytes`.
+    fn encode_into(
+        &self,
+        place: fmt::Arguments<'_>,
+        record: ParsedRecord,
+        bytes: &mut Vec<u8>,
+    ) -> Result<(), Problem> {
+        let mut record = record.map_err(|error| Problem::invalid(format!("{place}: {error}")))?;
         // The placeholder of an erased record can have no content.
         if !record.erased {
             if record.key.is_empty() {
@@ -60,7 +65,14 @@ impl RecordDefaults {
             let missing: Vec<_> = self.headers.iter().filter(is_missing).cloned().collect();
             record.headers.extend(missing);
         }
+        let start = bytes.len();
         Records::encode_into(&record, bytes);
+        Records::check_one(bytes.get(start..).unwrap_or_default()).map_err(|error| {
+            let mut problem = records_problem(&error);
+            let message = &mut problem.refusal.message;
+            *message = message.replacen("record 0", &place.to_string(), 1);
+            problem
+        })
     }
 }
 
@@ -89,7 +101,13 @@ impl LineFormat {
         }
         match self {
             Self::Value => {
-                serde_json::from_slice::<&RawValue>(line).map_err(|error| error.to_string())?;
+                serde_json::from_slice::<&RawValue>(line).map_err(|error| {
+                    // The parser has seen only this line, so its own line number would mislead.
+                    let error = error
+                        .to_string()
+                        .replace(" at line 1 column ", " at column ");
+                    format!("invalid JSON: {error}")
+                })?;
                 Ok(pb::Record {
                     value: body.slice_ref(line),
                     ..pb::Record::default()
@@ -122,8 +140,14 @@ impl LineSplitter {
         })
     }
 
+    /// Returns the number of the first line that was not taken yet. Blank lines count too.
+    pub(super) fn next_line(&self) -> u64 {
+        self.line_number
+    }
+
     /// Removes the records of one append from `piece`, which has whole lines. Only a single record
-    /// may exceed `bytes_max`. Returns `None` if no record is left.
+    /// may exceed `bytes_max`. Returns `None` if no record is left. An invalid line fails only once
+    /// all records before it were taken.
     pub(super) fn take(
         &mut self,
         piece: &mut Bytes,
@@ -138,16 +162,17 @@ impl LineSplitter {
             let line_len = raw_line.len();
             if let Some((_, line)) = lines(raw_line).next() {
                 let number = self.line_number;
-                let record = self
-                    .format
-                    .parse(piece, line)
-                    .map_err(|error| Problem::invalid(format!("line {number}: {error}")))?;
+                let record = self.format.parse(piece, line);
                 let len_before = bytes.len();
-                self.shared.encode_into(record, &mut bytes);
-                if count > 0 && bytes.len() > bytes_max.min(APPEND_BYTES_MAX) {
+                let encoded =
+                    self.shared
+                        .encode_into(format_args!("line {number}"), record, &mut bytes);
+                let is_full = bytes.len() > bytes_max.min(APPEND_BYTES_MAX);
+                if count > 0 && (is_full || encoded.is_err()) {
                     bytes.truncate(len_before);
                     break;
                 }
+                encoded?;
                 count += 1;
             }
             piece.advance(line_len);
@@ -199,7 +224,7 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
         return collect("line", records, &shared).map(Some);
     }
     let records = match media_type.as_str() {
-        "application/cloudevents+json" => collect("event", [(1, structured_event(&body))], &shared),
+        "application/cloudevents+json" => collect("event", [(1, parse_structured(&body))], &shared),
         "application/cloudevents-batch+json" => {
             let events = event_batch(&body)?;
             if events.is_empty() {
@@ -207,7 +232,7 @@ pub(crate) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Option<Records>,
             }
             let events = events
                 .into_iter()
-                .map(|event| structured_event(event.get().as_bytes()));
+                .map(|event| parse_structured(event.get().as_bytes()));
             collect("event", (1..).zip(events), &shared)
         }
         other if other.starts_with(EVENT_TYPE_PREFIX) => {
@@ -288,9 +313,7 @@ fn collect(
     let mut bytes = Vec::new();
     let mut count = 0;
     for (number, record) in parsed {
-        let record =
-            record.map_err(|error| Problem::invalid(format!("{noun} {number}: {error}")))?;
-        shared.encode_into(record, &mut bytes);
+        shared.encode_into(format_args!("{noun} {number}"), record, &mut bytes)?;
         count += 1;
         if bytes.len() > APPEND_BYTES_MAX || count > APPEND_RECORDS_MAX {
             break;
@@ -302,7 +325,11 @@ fn collect(
 /// Checks encoded records against the limits of an append.
 pub(super) fn check_records(mut bytes: Vec<u8>) -> Result<Records, Problem> {
     bytes.shrink_to_fit();
-    Records::check(bytes.into()).map_err(|error| match error {
+    Records::check(bytes.into()).map_err(|error| records_problem(&error))
+}
+
+fn records_problem(error: &records::Error) -> Problem {
+    match error {
         records::Error::TooLong { .. } => Problem::too_large(format!(
             "the records exceed {APPEND_BYTES_MAX} bytes; split them, {SPLIT_ADVICE}"
         )),
@@ -316,7 +343,7 @@ pub(super) fn check_records(mut bytes: Vec<u8>) -> Result<Records, Problem> {
         | records::Error::Frame(_)
         | records::Error::BothForms
         | records::Error::Malformed { .. } => Problem::invalid(error.to_string()),
-    })
+    }
 }
 
 fn event_batch(body: &[u8]) -> Result<Vec<&RawValue>, Problem> {
@@ -331,49 +358,12 @@ fn event_batch(body: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     serde_json::from_slice(body).map_err(invalid)
 }
 
-/// Refuses an object with far more attributes or headers than a record can have, before they take
-/// twenty times the memory of their text.
-pub(super) fn check_field_count(json: &[u8]) -> Result<(), String> {
-    struct FieldCounter;
-
-    impl<'de> Visitor<'de> for FieldCounter {
-        type Value = usize;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("an object")
-        }
-
-        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<usize, A::Error> {
-            let mut count = 0;
-            while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
-                let items = (name == "headers").then(|| serde_json::from_str(value.get()).ok());
-                count += items
-                    .flatten()
-                    .map_or(1, |items: Vec<IgnoredAny>| items.len());
-            }
-            Ok(count)
-        }
-    }
-
-    let count = serde_json::Deserializer::from_slice(json).deserialize_map(FieldCounter);
-    match count.map_err(|error| error.to_string())? {
-        0..=FIELDS_MAX => Ok(()),
-        _ => Err(format!(
-            "it has more than {FIELDS_MAX} attributes or headers"
-        )),
-    }
-}
-
-fn structured_event(json: &[u8]) -> ParsedRecord {
-    check_field_count(json)?;
-    cloudevents::parse_structured(json)
-}
-
 #[cfg(test)]
 mod tests {
     use pyramid_protocol::limits::{KEY_BYTES_MAX, RECORD_BYTES_MAX};
 
     use super::*;
+    use crate::json_fields::FIELDS_MAX;
 
     const LINES: (&str, &str) = ("content-type", "application/x-ndjson");
     const EVENT: (&str, &str) = (

@@ -22,6 +22,8 @@ pub(crate) struct Problem {
     pub(super) refusal: Refusal,
     /// The records of a split body that were acknowledged before the refusal.
     pub(super) record_count: Option<u64>,
+    /// The first line of a split body that was not written, if that is certain.
+    pub(super) next_line: Option<u64>,
 }
 
 impl Problem {
@@ -46,6 +48,7 @@ impl Problem {
             status,
             refusal,
             record_count,
+            next_line,
         } = self;
         let mut problem = json!({
             "title": status.canonical_reason(),
@@ -69,8 +72,10 @@ impl Problem {
         if let Some(((name, value), fields)) = detail.zip(problem.as_object_mut()) {
             fields.insert(name.to_owned(), value);
         }
-        if let Some((count, fields)) = record_count.zip(problem.as_object_mut()) {
-            fields.insert("record_count".to_owned(), count.into());
+        for (name, number) in [("record_count", record_count), ("next_line", next_line)] {
+            if let Some((number, fields)) = number.zip(problem.as_object_mut()) {
+                fields.insert(name.to_owned(), number.into());
+            }
         }
         problem
     }
@@ -90,6 +95,7 @@ impl From<Refusal> for Problem {
             status: status(&refusal),
             refusal,
             record_count: None,
+            next_line: None,
         }
     }
 }

@@ -24,12 +24,13 @@ use serde::de::{self, Deserializer as _, SeqAccess, Visitor};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use super::body::{check_field_count, check_records};
+use super::body::check_records;
 use super::problem::Problem;
 use super::{
     HttpApi, PathResult, append_options, apply_encoding, cursor_json, receive_body, with_records,
 };
 use crate::application::cursor_request::refuse_relayed_probe;
+use crate::json_fields::check_field_count;
 use crate::local::strip_redirect;
 use crate::local::upload::Upload;
 

@@ -21,6 +21,7 @@ use pyramid_protocol::bootstrap::{
 };
 use pyramid_protocol::pb::v1::issuer_server::{Issuer, IssuerServer};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_pusher::application::FixedHeaders;
 use pyramid_pusher::health::Readiness;
 use pyramid_pusher::{ListenAddresses, pod};
 use pyramid_runtime::net::{self, Accept, AcceptedConnection, ConnectionAge, Peer, PipeAccept};
@@ -200,6 +201,7 @@ impl TestEnv {
             readiness: Readiness::CaughtUp,
             pod_ip: [127, 0, 0, 1].into(),
             container_probes: Vec::new(),
+            headers: FixedHeaders::default(),
             bootstrap: self.path("bootstrap"),
             token: self.path("token"),
             identity: self.path("identity"),

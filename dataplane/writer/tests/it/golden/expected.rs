@@ -258,6 +258,7 @@ impl Subscription {
             parking: parking.map(|(stream, max_in_a_row)| pb::Parking {
                 stream,
                 max_in_a_row,
+                after_ms: 0,
             }),
             shards: self.shards,
             at_least_once: self.at_least_once,
@@ -275,6 +276,7 @@ impl Skip {
             resume_at: self.resume_at.map(Position::message),
             reason: self.reason.clone(),
             to_offset: self.to_offset,
+            park: false,
             key: self.key.clone().into(),
         }
     }

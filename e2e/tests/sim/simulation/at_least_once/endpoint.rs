@@ -7,9 +7,10 @@ use http::Method;
 use http::request::Parts;
 use pyramid_e2e::history::{numbered_record, record_number};
 use pyramid_protocol::pb::v1::{Position, Record};
-use pyramid_protocol::{KeyHash, Shard, ShardCount};
+use pyramid_protocol::{KeyHash, Shard, ShardCount, json};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::simulation::webhook::{PATH, RETRY_AFTER, Reply, WebhookHandler, header};
@@ -46,6 +47,8 @@ pub(super) struct EndpointChecker {
     log: Vec<usize>,
     /// The offsets of the records that need a 2xx, by number.
     due: BTreeMap<usize, u64>,
+    /// The records of the last request with each pod and first record.
+    posted: BTreeMap<(usize, usize), Vec<usize>>,
     failures: usize,
     rng: StdRng,
     pub(super) is_flaky: bool,
@@ -72,6 +75,7 @@ impl EndpointChecker {
             events: Vec::new(),
             log: Vec::new(),
             due: BTreeMap::new(),
+            posted: BTreeMap::new(),
             failures: 0,
             rng: StdRng::seed_from_u64(seed),
             is_flaky: false,
@@ -128,42 +132,70 @@ impl EndpointChecker {
     }
 }
 
+/// The event id, the key and the value of a record in a request.
+type ReceivedEvent = (Option<String>, Option<String>, Vec<u8>);
+
+fn parse_request(head: &Parts, body: &[u8]) -> anyhow::Result<Vec<ReceivedEvent>> {
+    if header(head, "content-type") != Some("application/x-ndjson") {
+        let text = |name| header(head, name).map(str::to_owned);
+        return Ok(vec![(
+            text("ce-id"),
+            text("ce-partitionkey"),
+            body.to_vec(),
+        )]);
+    }
+    let parse_line = |line: &str| {
+        let line: Value = serde_json::from_str(line)?;
+        let text = |name: &str| line[name].as_str().map(str::to_owned);
+        let value = json::decode_value(text("value"), text("value_base64"))?;
+        Ok((text("id"), text("key"), value.to_vec()))
+    };
+    str::from_utf8(body)?.lines().map(parse_line).collect()
+}
+
 impl WebhookHandler for EndpointChecker {
     fn receive(&mut self, pod: usize, head: &Parts, body: &[u8]) -> anyhow::Result<usize> {
-        let number = usize::try_from(record_number(body).context("the body is not a record")?)?;
-        let event = &self.events[number];
         ensure!(head.method == Method::POST && head.uri.path() == PATH);
-        ensure!(header(head, "ce-id") == Some(event.id.as_str()));
-        ensure!(header(head, "ce-partitionkey") == Some(event.key.as_str()));
-        ensure!(
-            event
-                .previous
-                .is_none_or(|it| self.events[it].is_acknowledged),
-            "the previous record of the key has no 2xx"
-        );
-        ensure!(
-            event
-                .retry_at
-                .is_none_or(|(at, time)| at != pod || time <= Instant::now()),
-            "the retry ignores Retry-After"
-        );
-        self.requests.push((pod, number));
-        Ok(number)
+        let mut numbers = Vec::new();
+        for (id, key, value) in parse_request(head, body)? {
+            let number = usize::try_from(record_number(&value).context("this is not a record")?)?;
+            let event = &self.events[number];
+            ensure!(id.as_ref() == Some(&event.id) && key.as_ref() == Some(&event.key));
+            ensure!(
+                event
+                    .previous
+                    .is_none_or(|it| self.events[it].is_acknowledged || numbers.contains(&it)),
+                "the previous record of the key has no 2xx"
+            );
+            ensure!(
+                event
+                    .retry_at
+                    .is_none_or(|(at, time)| at != pod || time <= Instant::now()),
+                "the retry ignores Retry-After"
+            );
+            self.requests.push((pod, number));
+            numbers.push(number);
+        }
+        let first = *numbers.first().context("the batch is empty")?;
+        self.posted.insert((pod, first), numbers);
+        Ok(first)
     }
 
-    fn reply(&mut self, pod: usize, number: usize) -> Reply {
-        let event = &mut self.events[number];
+    fn reply(&mut self, pod: usize, first: usize) -> Reply {
         if self.is_flaky && self.rng.random_ratio(1, 8) {
             let failure = FAILURES[self.failures % FAILURES.len()];
             self.failures += 1;
             if matches!(failure, Reply::RetryAfter) {
-                event.retry_at = Some((pod, Instant::now() + RETRY_AFTER));
+                self.events[first].retry_at = Some((pod, Instant::now() + RETRY_AFTER));
             }
             return failure;
         }
-        self.repeats += usize::from(event.is_acknowledged);
-        event.is_acknowledged = true;
-        self.due.remove(&number);
-        Reply::Status([200, 202, 204][number % 3])
+        for number in &self.posted[&(pod, first)] {
+            let event = &mut self.events[*number];
+            self.repeats += usize::from(event.is_acknowledged);
+            event.is_acknowledged = true;
+            self.due.remove(number);
+        }
+        Reply::Status([200, 202, 204][first % 3])
     }
 }

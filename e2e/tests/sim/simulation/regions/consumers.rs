@@ -112,6 +112,7 @@ impl SimConsumer {
                 declaration.parking = Some(Parking {
                     stream: PARKED.to_owned(),
                     max_in_a_row: 10,
+                    after_ms: 0,
                 });
             }
             ConsumerKind::Live | ConsumerKind::Downstream | ConsumerKind::Skipping => {}

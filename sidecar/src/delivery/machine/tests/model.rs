@@ -220,6 +220,7 @@ impl Environment {
             has_retry_slot: self.has_retry_slot,
             open_gate: self.open_gate,
             is_memory_contended: false,
+            posts_batches: false,
             push_records_max: 4,
             push_bytes_max: usize::MAX,
         }
@@ -342,6 +343,7 @@ impl Model {
                 let target = ParkingTarget {
                     stream: "parked".to_owned(),
                     in_a_row_max: 2,
+                    after: None,
                     refusal: None,
                 };
                 settings.parking = settings.parking.xor(Some(target));

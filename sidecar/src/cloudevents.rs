@@ -23,24 +23,29 @@ use crate::event_attributes::{
     ATTRIBUTE_PREFIX, ATTRIBUTES_BYTES_MAX, ENCODED_CHARACTERS, KEY_ATTRIBUTE, OPTIONAL_ATTRIBUTES,
     REQUIRED_ATTRIBUTES, check_attribute, check_content_type, media_type,
 };
+use crate::json_fields::check_field_count;
+
+/// The prefix of an attribute's header in the binary mode of the Kafka binding.
+const KAFKA_ATTRIBUTE_PREFIX: &str = "ce_";
+const STRUCTURED_TYPE: &str = "application/cloudevents+json";
 
 /// The attributes besides `datacontenttype`, by name, as percent-encoded text.
 type Attributes = BTreeMap<String, String>;
 
 /// Returns whether a request has the attributes of an event as headers.
-pub(super) fn is_binary(headers: &HeaderMap) -> bool {
+pub(crate) fn is_binary(headers: &HeaderMap) -> bool {
     headers
         .keys()
         .any(|name| name.as_str().starts_with(ATTRIBUTE_PREFIX))
 }
 
 /// Returns whether a record header of this name is an attribute of an event.
-pub(super) fn is_attribute(name: &str) -> bool {
+pub(crate) fn is_attribute(name: &str) -> bool {
     name.starts_with(ATTRIBUTE_PREFIX) || name == CONTENT_TYPE.as_str()
 }
 
 /// Parses an event in binary mode.
-pub(super) fn parse_binary(headers: &HeaderMap, body: Bytes) -> Result<pb::Record, String> {
+pub(crate) fn parse_binary(headers: &HeaderMap, body: Bytes) -> Result<pb::Record, String> {
     let mut attributes = Attributes::new();
     for (name, value) in headers {
         let Some(name) = name.as_str().strip_prefix(ATTRIBUTE_PREFIX) else {
@@ -62,7 +67,8 @@ pub(super) fn parse_binary(headers: &HeaderMap, body: Bytes) -> Result<pb::Recor
 }
 
 /// Parses the JSON event format. JSON data keeps its exact bytes.
-pub(super) fn parse_structured(json: &[u8]) -> Result<pb::Record, String> {
+pub(crate) fn parse_structured(json: &[u8]) -> Result<pb::Record, String> {
+    check_field_count(json)?;
     let mut fields: BTreeMap<String, &RawValue> =
         serde_json::from_slice(json).map_err(|error| error.to_string())?;
     let data = fields.remove("data");
@@ -98,6 +104,53 @@ pub(super) fn parse_structured(json: &[u8]) -> Result<pb::Record, String> {
         attributes.insert(name, encode().to_string());
     }
     into_record(attributes, content_type.map(str::as_bytes), value)
+}
+
+/// Converts a record in either mode of the Kafka binding, and keeps its key and its other headers.
+/// Returns `None` for any other record. The result may still lack a required attribute.
+pub(crate) fn from_kafka_binding(record: &pb::Record) -> Option<pb::Record> {
+    let is_type = |it: &pb::Header| it.name.eq_ignore_ascii_case(CONTENT_TYPE.as_str());
+    let content_type = record.headers.iter().position(is_type);
+    let is_structured = |index: &usize| {
+        let header = record.headers.get(*index);
+        header.is_some_and(|it| media_type(&it.value) == STRUCTURED_TYPE)
+    };
+    if let Some(index) = content_type.filter(is_structured) {
+        let mut event = parse_structured(&record.value).ok()?;
+        let mut others = record.headers.clone();
+        others.remove(index);
+        event.headers.extend(others);
+        event.key = record.key.clone();
+        return Some(event);
+    }
+    let is_attribute = |it: &pb::Header| it.name.starts_with(KAFKA_ATTRIBUTE_PREFIX);
+    record.headers.iter().find(|it| is_attribute(it))?;
+    // An invalid attribute stays an ordinary header, so that the event keeps its id and its type.
+    let convert = |it: &pb::Header| kafka_attribute(it).unwrap_or_else(|| it.clone());
+    let mut headers: Vec<_> = record.headers.iter().map(convert).collect();
+    // Some SDKs send the content type like any other attribute.
+    let data_type = headers
+        .iter_mut()
+        .find(|it| it.name == "ce_datacontenttype");
+    if let Some(header) = data_type.filter(|_| content_type.is_none()) {
+        CONTENT_TYPE.as_str().clone_into(&mut header.name);
+    }
+    Some(pb::Record {
+        headers,
+        ..record.clone()
+    })
+}
+
+/// Converts a valid attribute of the Kafka binding, which does not percent-encode.
+fn kafka_attribute(header: &pb::Header) -> Option<pb::Header> {
+    let name = header.name.strip_prefix(KAFKA_ATTRIBUTE_PREFIX)?;
+    let text = str::from_utf8(&header.value).ok()?;
+    check_attribute(name, text).ok()?;
+    let encoded = utf8_percent_encode(text, ENCODED_CHARACTERS).to_string();
+    Some(pb::Header {
+        name: format!("{ATTRIBUTE_PREFIX}{name}"),
+        value: encoded.into(),
+    })
 }
 
 fn string(name: &str, value: &RawValue) -> Result<String, String> {
