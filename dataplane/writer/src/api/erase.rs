@@ -208,6 +208,7 @@ fn page<'a>(
         reason: it.reason.clone(),
         requested_time_ms: it.requested_time_ms,
         completed_time_ms: it.completed_time_ms,
+        ..Default::default()
     });
     pb::ListErasuresResponse {
         erasures: erasures.collect(),
