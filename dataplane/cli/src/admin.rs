@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use self::replicas::ReplicaClients;
-use crate::dev_dir::certificates::{self, IdentityArg};
+use crate::certificates::{self, IdentityArg};
 
 /// How long a call is retried across leader changes.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,6 +11,15 @@ use crate::admin::AdminConnection;
 use crate::cluster;
 use crate::connection::{Args, WriterTarget, managed_by_operator_error};
 
+/// Selects a Writer on Kubernetes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ObjectArgs {
+    /// On Kubernetes, the Writer as NAME or NAMESPACE/NAME. Default: the one that the namespace has
+    /// or uses, or else the default Writer.
+    #[arg(value_name = "WRITER")]
+    pub(crate) name: Option<String>,
+}
+
 /// The flags that select a Writer or a cluster.
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]

@@ -33,7 +33,7 @@ use tonic::metadata::MetadataValue;
 
 use crate::admin::replicas::ReplicaClients;
 use crate::admin::{AdminConnection, CallerIdentity};
-use crate::dev_dir::certificates::CertificateDirs;
+use crate::certificates::CertificateDirs;
 use crate::dev_dir::{self, DATA_DIR, DevInfo};
 use crate::output::shell_quote;
 

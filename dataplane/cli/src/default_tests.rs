@@ -71,7 +71,7 @@ fn flags_have_the_defaults_of_the_crds_and_the_chart() {
         ("chunk-url-lifetime", "chart.writer.chunkURLLifetimeSeconds"),
     ];
     check(&command::<pyramid_writer::config::Args>(), &storage);
-    check(&command::<crate::dev::Args>(), &storage);
+    check(&command::<crate::commands::dev::Args>(), &storage);
 
     let pusher = [("push-timeout", "subscriptions.delivery.pushTimeoutSeconds")];
     check(&command::<pyramid_pusher::config::Args>(), &pusher);
@@ -81,6 +81,6 @@ fn flags_have_the_defaults_of_the_crds_and_the_chart() {
         ("start-from", "subscriptions.startFrom.position"),
         ("park-max-in-a-row", "subscriptions.onReject.maxInARow"),
     ];
-    let sub = command::<crate::sub::Args>();
+    let sub = command::<crate::commands::sub::Args>();
     check(sub.find_subcommand("apply").unwrap(), &apply);
 }

@@ -4,7 +4,7 @@
 //! dev.lock           locked while `pyramid dev` is running
 //! dev.json           the addresses of the running instance, for other commands
 //! kek                the key file, created on the first start
-//! trust-domain tls/  identities and certificates; see `certificates`
+//! trust-domain tls/  identities and certificates; see `crate::certificates`
 //! grants-pending         marks that the dev user still needs access to existing streams
 //! object-store       the location of the chunks; see `store`
 //! objects/           the default object store
@@ -13,7 +13,6 @@
 //! replica-N/         the files of each of those replicas
 //! ```
 
-pub(crate) mod certificates;
 pub(crate) mod layout;
 pub(crate) mod store;
 
@@ -41,7 +40,7 @@ const KEK_ID: &str = "dev-1";
 
 const LOCK_FILE: &str = "dev.lock";
 /// The Writer's identity file. If it exists, the directory may contain streams.
-const IDENTITY_FILE: &str = "identity";
+pub(crate) const IDENTITY_FILE: &str = "identity";
 pub(crate) const GRANTS_PENDING_FILE: &str = "grants-pending";
 /// How long to wait for the lock. The OS releases the lock of a killed process with a short delay,
 /// and other commands hold it briefly to check whether an instance is running.

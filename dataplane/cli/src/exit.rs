@@ -18,3 +18,18 @@ pub(crate) struct UsageError(pub(crate) String);
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct ProblemsError(pub(crate) String);
+
+/// The independent failures of one command, which are printed on separate lines.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("; "))]
+pub(crate) struct ErrorList(pub(crate) Vec<String>);
+
+impl ErrorList {
+    pub(crate) fn check(errors: Vec<String>) -> anyhow::Result<()> {
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(Self(errors).into())
+        }
+    }
+}

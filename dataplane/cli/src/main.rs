@@ -1,9 +1,10 @@
 //! The `pyramid` command-line interface.
 //!
-//! Each subcommand has its own module, such as [`dev`], [`stream`] or [`verify`]. [`backend`]
-//! decides whether a command uses a single Writer ([`connection`], [`admin`]) or a Kubernetes
-//! [`cluster`]. [`dev_dir`] manages the data directory of `pyramid dev`, and [`output`] prints
-//! results and progress.
+//! Each subcommand has its own module in [`commands`]. The other modules are what they share.
+//! [`backend`] decides whether a command uses a single Writer ([`connection`], [`admin`]) or a
+//! Kubernetes [`cluster`], and [`bucket`] opens the object store. [`dev_dir`] manages the data
+//! directory of `pyramid dev`, [`certificates`] is the CA outside Kubernetes, [`records`] parses and
+//! selects records, and [`output`] prints results and progress.
 //!
 //! The exit code is 0 on success, 1 on failure, 2 for invalid usage, 3 if a check has found problems,
 //! 4 if it is incomplete, and 130 if interrupted. [`verify`], [`recover`] and [`export`] exit with 74
@@ -11,40 +12,25 @@
 
 mod admin;
 mod backend;
-mod bench;
 mod bucket;
-mod certificate;
-mod chunk;
+mod certificates;
 #[cfg(feature = "kubernetes")]
 mod cluster;
 #[cfg(not(feature = "kubernetes"))]
 #[path = "no_cluster.rs"]
 mod cluster;
+mod commands;
 mod connection;
-mod console;
 #[cfg(test)]
 #[cfg(feature = "kubernetes")]
 mod default_tests;
-mod dev;
 mod dev_dir;
-mod discard;
-mod drain;
 mod exit;
-mod export;
 mod export_file;
 mod help;
-#[cfg(feature = "kubernetes")]
-mod install_check;
-mod keys;
 mod output;
-mod recover;
-mod replica;
+mod records;
 mod signals;
-mod sql;
-mod stream;
-mod sub;
-mod test_app;
-mod verify;
 
 use std::process::ExitCode;
 
@@ -52,10 +38,15 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use pyramid_runtime::threads;
 
-use crate::exit::{EXIT_PROBLEMS, EXIT_USAGE, ProblemsError, UsageError};
+#[cfg(feature = "kubernetes")]
+use crate::commands::install_check;
+use crate::commands::{
+    bench, certificate, chunk, console, dev, discard, drain, export, keys, recover, replica, sql,
+    stream, sub, test_app, verify,
+};
+use crate::exit::{EXIT_PROBLEMS, EXIT_USAGE, ErrorList, ProblemsError, UsageError};
 use crate::output::{Output, OutputClosed, OutputFormat, print_notice};
 use crate::signals::{EXIT_INTERRUPTED, InterruptedError};
-use crate::stream::control::ErrorList;
 
 /// The musl allocator is slow in multi-threaded programs.
 #[cfg(target_env = "musl")]

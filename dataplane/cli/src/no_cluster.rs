@@ -5,9 +5,9 @@ use anyhow::bail;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 
+use crate::commands::replica::list::WriterReport;
 use crate::connection::WriterTarget;
 use crate::output::Output;
-use crate::replica::list::WriterReport;
 
 /// An empty set of flags.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::shop::{Shop, TIMEOUT_FLAG};
 
-const MIGRATION: &str = include_str!("../../../../dataplane/cli/src/sql/postgresql.sql");
+const MIGRATION: &str = include_str!("../../../../dataplane/cli/src/commands/sql/postgresql.sql");
 
 const POSTGRESQL_SCRIPT: &str = "set -e
 PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH

@@ -1,0 +1,281 @@
+//! Declares the streams and subscriptions of a [`Plan`] in the Writer.
+//!
+//! No stream is ever deleted. A subscription of an earlier plan is, unless it has skips or is paused.
+//! Those are decisions of the user, which one start with other flags must not discard.
+//!
+//! Only a start shortens a retention or raises a number of shards, because neither can be undone. A
+//! reload may see an unfinished edit, such as 6 on the way to 604800.
+//!
+//! A number of shards is never lowered. That is only a warning, because the subscription can be
+//! removed only while `pyramid dev` runs.
+
+use anyhow::{Context, bail};
+use pyramid_protocol::StreamName;
+use pyramid_protocol::pb::v1::{self as pb, Reason};
+
+use super::plan::{Delivery, Plan};
+use crate::admin::{AdminConnection, PutOutcome, create_request, grant_to_creator, update_request};
+use crate::commands::sub::writer;
+use crate::output::{print_notice, shell_quote};
+
+/// The start of the uid that distinguishes these subscriptions from those of `pyramid sub apply`.
+const UID_PREFIX: &str = "dev:";
+
+/// Applies `plan` for the identity `pusher`, and returns the streams that it created. `initial` is the
+/// plan of the start, and a reload also has a `previous` one.
+pub(super) async fn apply(
+    admin: &mut AdminConnection,
+    plan: &Plan,
+    initial: &Plan,
+    previous: Option<&Plan>,
+    pusher: &str,
+) -> anyhow::Result<Vec<StreamName>> {
+    let mut created = Vec::new();
+    for (stream, settings) in &plan.streams {
+        let declared = declare_stream(admin, stream, *settings, previous.is_some()).await;
+        if declared.with_context(|| format!("declare stream {stream}"))? {
+            created.push(stream.clone());
+        }
+    }
+    for Delivery {
+        subscription,
+        has_manifest,
+        ..
+    } in &plan.deliveries
+    {
+        let name = &subscription.name;
+        let uid = format!("{UID_PREFIX}{name}");
+        let wanted = pb::PutSubscription {
+            object: Some(pb::ObjectRef {
+                uid,
+                ..pb::ObjectRef::default()
+            }),
+            service_accounts: vec![pusher.to_owned()],
+            shards: shards_to_declare(admin, subscription, initial).await?,
+            ..subscription.clone()
+        };
+        writer::declare(admin, &wanted).await?;
+        // `pyramid sub pause` and `resume` hold until the next start, or until the manifest changes.
+        let mut before = previous
+            .into_iter()
+            .flat_map(|it| &it.deliveries)
+            .map(|it| &it.subscription);
+        if *has_manifest && !before.any(|it| it.name == *name && it.paused == subscription.paused) {
+            writer::set_paused(admin, name, subscription.paused).await?;
+        }
+        if admin.subscription(name).await?.is_some_and(|it| it.paused) {
+            let quoted = shell_quote(name);
+            print_notice(&format!(
+                "subscription {name} is paused; continue with `pyramid sub resume {quoted}`"
+            ));
+        }
+    }
+    // This comes last, so that a refused declaration removes nothing.
+    // The data must stay readable even if the Writer cannot write, for example on a full disk.
+    if let Err(error) = remove_earlier(admin, plan, pusher).await {
+        print_notice(&format!(
+            "subscriptions of earlier runs were not removed: {error:#}"
+        ));
+    }
+    Ok(created)
+}
+
+/// Returns the number of shards in `wanted`, but at most that of the `initial` plan, and never fewer
+/// than the current one.
+async fn shards_to_declare(
+    admin: &mut AdminConnection,
+    wanted: &pb::PutSubscription,
+    initial: &Plan,
+) -> anyhow::Result<u32> {
+    let name = &wanted.name;
+    let current = admin.subscription(name).await?.map_or(0, |it| it.shards);
+    // A subscription from a flag has no number.
+    if (1..current).contains(&wanted.shards) {
+        let remedy = if wanted.at_least_once {
+            "give it another name".to_owned()
+        } else {
+            format!(
+                "empty the application's database (follow docs/guides/change-a-database.md), run \
+                 `pyramid sub rm {}`",
+                shell_quote(name)
+            )
+        };
+        print_notice(&format!(
+            "warning: subscription {name} keeps its {current} shards, because the number is never \
+             lowered; to start over, {remedy} and restart"
+        ));
+    }
+    let at_start = initial
+        .delivery(name)
+        .map_or(1, |it| it.subscription.shards);
+    let shards = wanted.shards.min(at_start).max(current);
+    if shards < wanted.shards {
+        print_notice(&format!(
+            "warning: a reload does not raise the shards of subscription {name}, because that cannot \
+             be undone; restart, or run `pyramid sub scale {} --shards {}`",
+            shell_quote(name),
+            wanted.shards
+        ));
+    }
+    Ok(shards)
+}
+
+/// Returns whether the stream was created. An existing stream keeps its permissions, and without
+/// `settings` also its retention.
+async fn declare_stream(
+    admin: &mut AdminConnection,
+    stream: &StreamName,
+    settings: Option<pb::StreamSettings>,
+    is_reload: bool,
+) -> anyhow::Result<bool> {
+    let put = match (admin.stream_config(stream).await?, settings) {
+        (Some(_), None) => return Ok(false),
+        (
+            Some(config),
+            Some(pb::StreamSettings {
+                retention_ms,
+                retention_bytes,
+                ..
+            }),
+        ) => {
+            let old = config.stream.and_then(|it| it.settings).unwrap_or_default();
+            let mut new = pb::StreamSettings {
+                retention_ms,
+                retention_bytes,
+                ..old
+            };
+            if is_reload && let Some(records) = keep_longer_retention(&mut new, &old) {
+                print_notice(&format!(
+                    "warning: a reload does not shorten the retention of stream {stream}; a \
+                     restart would delete its records {records}"
+                ));
+            }
+            if new == old {
+                return Ok(false);
+            }
+            let object = config.object;
+            let permissions = config.permissions;
+            update_request(
+                stream,
+                Some(new),
+                object.unwrap_or_default(),
+                permissions.unwrap_or_default(),
+            )
+        }
+        (None, settings) => {
+            let mut permissions = pb::StreamPermissions::default();
+            grant_to_creator(&mut permissions, admin.caller())?;
+            create_request(
+                format!("dev-{stream}"),
+                stream,
+                settings.unwrap_or_default(),
+                permissions,
+            )
+        }
+    };
+    match admin.put_stream(put).await? {
+        PutOutcome::Applied { created, .. } => Ok(created),
+        PutOutcome::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => Ok(false),
+        PutOutcome::Refused(refusal) => bail!("{}", refusal.message),
+    }
+}
+
+/// Restores both limits of `old` if `new` lowers either, and describes the records that this saves.
+/// Applying only the other one could leave the stream without any limit.
+fn keep_longer_retention(new: &mut pb::StreamSettings, old: &pb::StreamSettings) -> Option<String> {
+    // Zero means no limit.
+    let is_lower = |new: u64, old: u64| new != 0 && (old == 0 || new < old);
+    let mut saved = Vec::new();
+    if is_lower(new.retention_ms, old.retention_ms) {
+        saved.push(format!("older than {} s", new.retention_ms / 1_000));
+    }
+    if is_lower(new.retention_bytes, old.retention_bytes) {
+        saved.push(format!("beyond the newest {} bytes", new.retention_bytes));
+    }
+    if saved.is_empty() {
+        return None;
+    }
+    new.retention_ms = old.retention_ms;
+    new.retention_bytes = old.retention_bytes;
+    Some(saved.join(" or "))
+}
+
+async fn remove_earlier(
+    admin: &mut AdminConnection,
+    plan: &Plan,
+    pusher: &str,
+) -> anyhow::Result<()> {
+    let request = pb::ListSubscriptionStatsRequest {
+        streams_max: 1,
+        ..Default::default()
+    };
+    for pb::SubscriptionStats { name, object, .. } in admin.subscription_stats(request).await? {
+        let is_planned = plan.delivery(&name).is_some();
+        if is_planned || !object.is_some_and(|it| it.uid.starts_with(UID_PREFIX)) {
+            continue;
+        }
+        let declared = admin.subscription(&name).await?;
+        let Some(declared) = declared.filter(|it| it.service_accounts == [pusher]) else {
+            continue;
+        };
+        if declared.paused || !declared.skips.is_empty() {
+            let quoted = shell_quote(&name);
+            print_notice(&format!(
+                "subscription {name} of an earlier run is kept, because it has skips or is paused; \
+                 delete it with `pyramid sub rm {quoted}`"
+            ));
+        } else {
+            admin
+                .delete_subscription(&name, declared.object.unwrap_or_default())
+                .await?;
+            print_notice(&format!(
+                "removed subscription {name}, which is no longer declared"
+            ));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reload_keeps_both_limits_if_either_is_lowered() {
+        let settings = |(retention_ms, retention_bytes): (u64, u64)| pb::StreamSettings {
+            retention_ms,
+            retention_bytes,
+            ..pb::StreamSettings::default()
+        };
+        for (old, wanted, kept, saved) in [
+            (
+                (0, 0),
+                (6_000, 9),
+                (0, 0),
+                Some("older than 6 s or beyond the newest 9 bytes"),
+            ),
+            ((6_001, 9), (6_000, 10), (6_001, 9), Some("older than 6 s")),
+            (
+                (6_000, 9),
+                (0, 8),
+                (6_000, 9),
+                Some("beyond the newest 8 bytes"),
+            ),
+            (
+                (6_000, 0),
+                (0, 8),
+                (6_000, 0),
+                Some("beyond the newest 8 bytes"),
+            ),
+            ((6_000, 9), (6_000, 9), (6_000, 9), None),
+            ((6_000, 9), (7_000, 0), (7_000, 0), None),
+        ] {
+            let mut new = settings(wanted);
+            assert_eq!(
+                keep_longer_retention(&mut new, &settings(old)).as_deref(),
+                saved
+            );
+            assert_eq!(new, settings(kept));
+        }
+    }
+}
