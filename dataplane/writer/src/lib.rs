@@ -15,7 +15,9 @@
 //! | [`metrics`], [`memory`] | counters and histograms; the division of the memory limit |
 //! | [`objects`] | chunks, checkpoints, snapshots, the archive and deletion |
 //! | [`recover`] | recovery from the bucket, or from one surviving replica |
-//! | [`member`] | a running replica as the services see it; permissions and leases |
+//! | [`permissions`] | what each caller may do |
+//! | [`subscriptions`] | attached pushers, their leases and their lag |
+//! | [`member`] | a running replica as the services see it; changes of the members |
 //! | [`ops`] | health probes and metrics collection |
 //! | [`api`] | the gRPC services and their ports |
 //! | [`config`] | flags and validated settings |
@@ -49,9 +51,11 @@ pub mod memory;
 pub mod metrics;
 pub mod objects;
 mod ops;
+pub mod permissions;
 pub mod pool;
 pub mod recover;
 pub mod replica;
+pub mod subscriptions;
 pub mod task;
 mod turns;
 #[cfg(test)]

@@ -1,14 +1,9 @@
 //! [`Member`], a running replica as the services see it.
 
 pub(crate) mod allowance;
-pub mod attachments;
 pub(crate) mod eviction;
-pub(crate) mod lag;
 mod leadership;
-pub mod leases;
 mod membership;
-pub(crate) mod parking;
-pub mod permissions;
 pub(crate) mod refusals;
 pub(crate) mod revocation;
 pub(crate) mod stream_ids;
@@ -31,9 +26,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::allowance::Allowances;
-use self::attachments::Attachments;
 use self::eviction::Eviction;
-use self::permissions::Caller;
 use self::refusals::control_refusal;
 use self::stream_ids::StreamIds;
 use crate::log::admission::Admission;
@@ -43,7 +36,10 @@ use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::objects::context::handle::ShipperHandle;
 use crate::objects::store::ChunkStore;
+use crate::permissions::Caller;
 use crate::pool::{Pool, Share, ShareExhausted};
+use crate::subscriptions::attachments::Attachments;
+use crate::subscriptions::lag::LagSnapshot;
 
 /// The number of tenants per pool that are reported.
 pub(crate) const REPORTED_TENANTS_MAX: usize = 10;
@@ -179,6 +175,11 @@ impl Member {
                 }
             }
         }
+    }
+
+    /// Returns the input for computing lag, or `None` unless this replica leads.
+    pub(crate) fn lag_snapshot(&self) -> Option<LagSnapshot> {
+        LagSnapshot::take(&self.attachments, &self.view, &self.shipper, &self.appender)
     }
 
     /// Returns the usage of the WAL budget. See [`ShipperHandle::usage`].

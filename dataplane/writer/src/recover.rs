@@ -396,7 +396,7 @@ async fn read_history(scanner: &BucketScanner, options: Options) -> Result<Histo
 
 /// Describes what the bucket lacks of a drain, if a copy may still receive it.
 fn cause_to_wait(opened: Result<&Recovery, &Error>) -> Option<String> {
-    let describe = |error: &Error| error.may_be_copy_lag().then(|| error_chain(error));
+    let describe = |error: &Error| error.may_be_replication_lag().then(|| error_chain(error));
     match opened {
         Ok(recovery) if drain::needs_intervention(recovery.report()) => None,
         Ok(recovery) => describe(&recovery.check().err()?),

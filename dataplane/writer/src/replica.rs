@@ -22,6 +22,7 @@ mod error;
 mod lifecycle;
 mod monitor;
 mod prefix;
+mod recorder;
 mod recovery;
 mod running;
 
@@ -60,7 +61,6 @@ use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::log::handover;
 use crate::log::raft::{self, RaftPort};
 use crate::member::MemberPhase;
-use crate::member::lag::recorder;
 use crate::memory::Memory;
 use crate::objects::store::keks::SharedKeks;
 use crate::ops::Ops;

@@ -32,11 +32,10 @@ use crate::api::streams::{
 use crate::api::{cursors, positions};
 use crate::log::appender::TransferError;
 use crate::log::handover;
-use crate::member::lag::LagSnapshot;
-use crate::member::permissions::Caller;
 use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
 use crate::member::{Member, MemberPhase};
 use crate::objects::settings::CHUNK_BYTES_MAX;
+use crate::permissions::Caller;
 use crate::recover;
 
 /// How long the response to the undo of a drain waits for the archive. The operator gives a call 5 s.
@@ -521,7 +520,7 @@ impl Admin for AdminService {
     ) -> Result<Response<pb::ListSubscriptionStatsResponse>, Status> {
         let member = self.member()?;
         member.ensure_leader().await?;
-        let snapshot = LagSnapshot::take(&member).ok_or_else(|| member.not_leader())?;
+        let snapshot = member.lag_snapshot().ok_or_else(|| member.not_leader())?;
         Ok(Response::new(snapshot.page(request.get_ref()).await))
     }
 

@@ -28,10 +28,10 @@ use crate::api::streams::{deleted_refusal, existing_stream, parse_name};
 use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit};
 use crate::log::appender::{AppendResult, AppenderFailure, Leadership, SessionStream};
 use crate::member::allowance::Allowance;
-use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::metrics::Call;
+use crate::permissions::{AccessDecision, Caller, Permission};
 use crate::pool::Pool;
 use crate::turns::INLINE_BYTES_MAX;
 

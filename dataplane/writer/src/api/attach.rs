@@ -22,11 +22,12 @@ use tonic::Status;
 
 use crate::api::limits::{MessageStream, RawRequest};
 use crate::log::appender::Leadership;
-use crate::member::attachments::{AttachGuard, LeaseStatus, is_exclusive};
-use crate::member::permissions::Caller;
-use crate::member::{Member, lag, parking, refusals};
+use crate::member::{Member, refusals};
 use crate::memory::MemoryAccount;
 use crate::metrics::Call;
+use crate::permissions::Caller;
+use crate::subscriptions::attachments::{AttachGuard, LeaseStatus, is_exclusive};
+use crate::subscriptions::{lag, parking};
 
 /// The call is closed if the pusher sends nothing for this long. A pusher reports every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -295,7 +296,7 @@ impl AttachedPusher {
                 Ok::<_, Refusal>((Arc::clone(found), state.next_index(), assignment))
             })?;
             self.guard.set_object(lag::uid(&declared));
-            if !member.shipper.has_unarchived_shards(&declared) {
+            if !member.shipper.shard_count_awaits_archive(&declared) {
                 self.guard.declare(&declared, index)?;
                 self.declared = declared;
                 return Ok(assignment);

@@ -10,8 +10,8 @@ use pyramid_state::{AppendRefusal, State, Stream};
 
 use crate::api::streams::existing_stream;
 use crate::log::appender::Condition;
-use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
+use crate::permissions::{Caller, Permission};
 
 /// Returns the condition of an append to the stream `stream_id`, if it has one.
 pub(super) fn parse_condition(

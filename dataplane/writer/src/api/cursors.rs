@@ -22,9 +22,9 @@ use pyramid_state::{
 use crate::api::streams::{charge_command, parse_name, resolve, unexpected_outcome};
 use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit};
 use crate::log::appender::{AppendResult, AppenderFailure, Leadership, SessionStream};
-use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
+use crate::permissions::{Caller, Permission};
 use crate::pool::Pool;
 
 /// The maximum length of an owner that is set by hand, in bytes. The longest names of Kubernetes fit.

@@ -21,9 +21,9 @@ use tokio::time::sleep;
 use crate::api::condition::in_current_epoch;
 use crate::api::read::key_digester;
 use crate::api::streams::{charge_command, parse_name, resolve, unexpected_outcome};
-use crate::member::permissions::{Caller, Permission};
 use crate::member::refusals::bad_request;
 use crate::member::{Member, refusals};
+use crate::permissions::{Caller, Permission};
 
 /// Erasures ask for an archive round only at multiples of this running time, so that any number of
 /// them causes few uploads.

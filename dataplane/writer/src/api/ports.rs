@@ -32,10 +32,11 @@ use crate::api::connections::PortServer;
 use crate::api::limits::LimitedService;
 use crate::api::service::WriterService;
 use crate::log::raft::health_service_name;
-use crate::member::{MemberPhase, permissions};
+use crate::member::MemberPhase;
 use crate::memory::Memory;
 use crate::metrics::{Call, Metrics, Port};
 use crate::ops::Ops;
+use crate::permissions;
 
 /// The maximum size of a health check request, which contains only a service name.
 const HEALTH_BYTES_MAX: usize = 1 << 10;

@@ -16,8 +16,8 @@ use pyramid_state::{ControlOutcome, State, Stream};
 use crate::api::read::{check_epoch, check_range};
 use crate::api::streams::{charge_command, parse_name, unexpected_outcome};
 use crate::member::Member;
-use crate::member::permissions::{Caller, Permission};
 use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
+use crate::permissions::{Caller, Permission};
 
 pub(super) async fn get(
     member: &Member,

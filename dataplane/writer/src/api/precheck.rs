@@ -10,8 +10,8 @@ use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use crate::api::attach::find_subscription;
 use crate::api::limits::{Precheck, PrecheckOutcome, with_prefix};
 use crate::api::streams::parse_name;
-use crate::member::permissions::{AccessDecision, Caller, Permission};
 use crate::member::{Member, refusals};
+use crate::permissions::{AccessDecision, Caller, Permission};
 
 /// The tag of field 1 with a length: `stream`, `hello` and `subscription`.
 const FIELD_1_TAG: u8 = 1 << 3 | 2;

@@ -61,12 +61,12 @@ use crate::api::streams::{existing_stream, parse_name, resolve};
 use crate::log::appender::Leadership;
 use crate::log::live;
 use crate::member::allowance::Allowance;
-use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::metrics::{Call, ReadSource};
 use crate::objects::store::page_cache::CachedPage;
 use crate::objects::store::{self, index};
+use crate::permissions::{Caller, Permission};
 use crate::pool::Pool;
 use crate::turns::INLINE_BYTES_MAX;
 

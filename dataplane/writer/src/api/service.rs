@@ -17,10 +17,10 @@ use crate::api::append::Session;
 use crate::api::audit::ConnectionAudit;
 use crate::api::limits::{MessageStream, respond, until_interrupted};
 use crate::api::{attach, cursors, erase, positions, precheck, read, streams};
-use crate::member::permissions::Caller;
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryAccount;
 use crate::metrics::Call;
+use crate::permissions::Caller;
 use crate::pool::Pool;
 
 /// The memory that a `Watch` call needs per stream: several copies of the name and the last

@@ -10,8 +10,8 @@ use pyramid_protocol::{Offset, StreamId, StreamName};
 use pyramid_state::live_index::LiveIndex;
 use pyramid_state::{ControlOutcome, State, Stream, id_in_epoch};
 
-use crate::member::permissions::{Caller, Permission};
 use crate::member::{Member, refusals};
+use crate::permissions::{Caller, Permission};
 
 /// The maximum number of items in one page of `ListStreams` or `ListConfig`.
 const LIST_LEN_MAX: usize = 1_000;

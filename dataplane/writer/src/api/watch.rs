@@ -16,9 +16,9 @@ use tonic::Status;
 
 use crate::api::streams::parse_name;
 use crate::member::allowance::Allowance;
-use crate::member::permissions::Caller;
 use crate::member::{Member, refusals};
 use crate::memory::MemoryAccount;
+use crate::permissions::Caller;
 
 struct WatchCall {
     member: Arc<Member>,

@@ -14,7 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 
 use crate::log::admission::{Admission, Permit};
-use crate::member::permissions::Caller;
+use crate::permissions::Caller;
 use crate::pool::ShareExhausted;
 use crate::turns::Turns;
 

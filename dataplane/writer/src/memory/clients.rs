@@ -645,11 +645,11 @@ impl ClientUsage {
             kept
         };
         let may_reclaim = is_authorized || wanted <= capacity / UNAUTHORIZED_RECLAIM_DIVISOR;
-        let unauthorized = self.largest_tenants_connection(pool, |tenant, used| {
+        let unauthorized = self.connection_to_evict(pool, |tenant, used| {
             used > kept_unauthorized && !self.is_authorized(tenant)
         });
         unauthorized
-            .or_else(|| self.largest_tenants_connection(pool, |_, used| may_reclaim && used > kept))
+            .or_else(|| self.connection_to_evict(pool, |_, used| may_reclaim && used > kept))
     }
 
     fn is_authorized(&self, tenant: &Tenant) -> bool {
@@ -661,14 +661,14 @@ impl ClientUsage {
         let pool = Pool::Responses;
         let is_crowded_out = account.is_within_quota(pool, self.share(account, pool).used);
         if is_crowded_out {
-            self.largest_tenants_connection(pool, |_, _| true)
+            self.connection_to_evict(pool, |_, _| true)
         } else {
             self.largest_connection(&account.client.tenant, pool)
         }
     }
 
     /// Returns the largest connection of the largest tenant that has one and passes the filter.
-    fn largest_tenants_connection(
+    fn connection_to_evict(
         &self,
         pool: Pool,
         filter: impl Fn(&Tenant, usize) -> bool,

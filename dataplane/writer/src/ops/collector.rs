@@ -11,7 +11,6 @@ use pyramid_telemetry::metrics::{Collector, Scrape, Unit};
 use tokio::sync::watch;
 
 use crate::log::raft::{Consensus, PeerStatus, Role};
-use crate::member::lag::LagSnapshot;
 use crate::member::{Member, MemberPhase, REPORTED_TENANTS_MAX};
 use crate::objects::cleanup::overdue::OverdueDeletions;
 use crate::ops::health::HealthSampler;
@@ -355,7 +354,7 @@ fn write_tenants(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
 /// find its subscription however many others exist.
 fn write_subscriptions(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Result {
     let all = member
-        .and_then(LagSnapshot::take)
+        .and_then(Member::lag_snapshot)
         .map(|it| it.totals())
         .unwrap_or_default();
     let labeled = || {

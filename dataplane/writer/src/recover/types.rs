@@ -347,7 +347,7 @@ impl Error {
     }
 
     /// Returns whether the cause may be objects that a copy of the bucket has not received yet.
-    pub(super) fn may_be_copy_lag(&self) -> bool {
+    pub(super) fn may_be_replication_lag(&self) -> bool {
         matches!(
             self,
             Self::Drain(DrainError::Pending(_))

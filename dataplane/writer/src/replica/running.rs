@@ -20,6 +20,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::recorder;
 use crate::api::admin::FIRST_NODE_ID;
 use crate::config::Config;
 use crate::log::admission::Admission;
@@ -28,9 +29,7 @@ use crate::log::data_dir;
 use crate::log::handover::LeadershipMonitor;
 use crate::log::raft::{self, Consensus, InstallRequest, RaftParts, RaftPort, RaftThread};
 use crate::member::allowance::Allowances;
-use crate::member::attachments::Attachments;
 use crate::member::eviction::Eviction;
-use crate::member::lag::recorder;
 use crate::member::stream_ids::StreamIds;
 use crate::member::{Member, free_bytes, revocation};
 use crate::memory::Memory;
@@ -48,6 +47,7 @@ use crate::objects::store::shared_volume::SharedVolume;
 use crate::ops::health::HealthSampler;
 use crate::replica::error::{Error, settings};
 use crate::replica::monitor;
+use crate::subscriptions::attachments::Attachments;
 use crate::task::Task;
 
 /// How long startup waits for the object store.

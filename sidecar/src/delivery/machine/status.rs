@@ -80,7 +80,7 @@ impl Delivery {
         }
         match &self.phase {
             Phase::Standby => (PushState::Standby, String::new()),
-            Phase::Locating | Phase::Delivering { .. } => self.state_of_activity(),
+            Phase::Locating | Phase::Delivering { .. } => self.push_state(),
             Phase::Halted { halt, .. } => {
                 let mut message = self.explain(&halt.reason, halt.context.clone());
                 // A halt matters more than a later error, unless the handler has caused it. That
@@ -99,7 +99,7 @@ impl Delivery {
     }
 
     /// The error of a failed push is reported until the application accepts records.
-    fn state_of_activity(&self) -> (PushState, String) {
+    fn push_state(&self) -> (PushState, String) {
         match (&self.progress.activity, &self.failures.push) {
             (Activity::Retrying(error), Some(failed)) => {
                 (PushState::Retrying, failed.chain_error(error))

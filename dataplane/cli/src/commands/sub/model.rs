@@ -175,7 +175,7 @@ impl Subscription {
 
     /// Returns whether current reports show that the move of a [`Divergence`] was made. Other streams
     /// may still be halted, and fill all rows.
-    pub(super) fn has_left_divergence(&self, skip: &Skip) -> bool {
+    pub(super) fn is_move_confirmed(&self, skip: &Skip) -> bool {
         let is_current = self.summary.is_active() && !self.summary.has_stale_stream;
         self.has_finished_move(skip) || (is_current && !self.may_diverge_at(skip))
     }

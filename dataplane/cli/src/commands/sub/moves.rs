@@ -51,7 +51,7 @@ impl MovePlan {
         let epoch = self.moves.first().and_then(|(skip, _)| target_epoch(skip));
         let mut finished = Vec::new();
         for (skip, state) in &mut self.moves {
-            if *state == MoveState::Stored && status.has_left_divergence(skip) {
+            if *state == MoveState::Stored && status.is_move_confirmed(skip) {
                 *state = MoveState::Finished;
                 finished.push(skip.clone());
             }

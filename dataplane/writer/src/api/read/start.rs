@@ -14,9 +14,9 @@ use pyramid_storage::chunk::StartPosition as ChunkStart;
 use super::failures::{known_loss_refusal, read_refusal, trimmed_refusal};
 use super::{open, read_page};
 use crate::api::streams::existing_stream;
-use crate::member::permissions::Caller;
 use crate::member::{Member, refusals};
 use crate::memory::MemoryAccount;
+use crate::permissions::Caller;
 
 /// Resolves the requested start position to an offset, for a read that may send records up to `end`.
 pub(super) async fn start_offset(

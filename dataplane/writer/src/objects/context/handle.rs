@@ -157,7 +157,7 @@ impl ShipperHandle {
     }
 
     /// Returns whether the subscription's number of shards must still be kept from its pushers.
-    pub(crate) fn has_unarchived_shards(&self, subscription: &stored::Subscription) -> bool {
+    pub(crate) fn shard_count_awaits_archive(&self, subscription: &stored::Subscription) -> bool {
         needs_archived_shards(subscription)
             && self
                 .period()

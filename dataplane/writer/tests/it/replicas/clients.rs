@@ -19,7 +19,7 @@ use pyramid_protocol::pb::v1::{
     self as pb, Effect, Reason, Refusal, attach_request, attach_response,
 };
 use pyramid_storage::chunk::READABLE_VERSIONS;
-use pyramid_writer::member::leases::LEASE_DURATION;
+use pyramid_writer::subscriptions::leases::LEASE_DURATION;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;

@@ -31,10 +31,10 @@ use self::group::{AttachedCall, Group, expected_reports_bytes};
 pub(crate) use self::group::{LeaseStatus, is_exclusive};
 use self::reports::{DepartedPositions, FinalReports, PodKey, Pusher, VanishedPod};
 use crate::log::appender::AppenderHandle;
-use crate::member::leases::{LEASE_DURATION, lease_duration};
-use crate::member::permissions::Caller;
 use crate::memory::{MemoryAccount, MemoryReservation};
+use crate::permissions::Caller;
 use crate::pool::{Pool, ShareExhausted};
+use crate::subscriptions::leases::{LEASE_DURATION, lease_duration};
 
 type SharedGroup = Arc<Mutex<Group>>;
 

@@ -9,9 +9,9 @@ use pyramid_state::fixture::{
 };
 use pyramid_state::view::{StateImage, View};
 
-use super::recorder::{ENTRY_BYTES_MAX, next_round};
+use super::round::{ENTRY_BYTES_MAX, next_round};
 use super::*;
-use crate::member::attachments::reports::SILENCE_MAX;
+use crate::subscriptions::attachments::reports::SILENCE_MAX;
 
 fn declaration(name: &str, streams: &[&str]) -> Subscription {
     Subscription {

@@ -10,8 +10,8 @@ use tokio::time::{advance, sleep};
 use super::group::UPDATE_PAUSE_MIN;
 use super::reports::{VANISHED_FOR, VANISHED_PODS_MAX, is_failure};
 use super::*;
-use crate::member::leases::{Grant, SPARES_MAX};
 use crate::memory::{ClientMemory, MemoryShares};
+use crate::subscriptions::leases::{Grant, SPARES_MAX};
 
 const SECOND: Duration = Duration::from_secs(1);
 

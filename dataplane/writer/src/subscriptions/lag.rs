@@ -4,7 +4,7 @@
 
 mod backlog;
 mod divergence;
-pub(crate) mod recorder;
+pub(crate) mod round;
 #[cfg(test)]
 mod tests;
 
@@ -21,15 +21,18 @@ use pyramid_protocol::{Shard, ShardCount};
 use pyramid_runtime::millis;
 use pyramid_state::bookmark::Bookmark;
 use pyramid_state::live_index::LiveIndex;
+use pyramid_state::view::View;
 use pyramid_state::{State, Stream};
 use tokio::time::Instant;
 
 use self::backlog::{Backlog, Lag};
-use crate::member::Member;
-use crate::member::attachments::reports::{
+use crate::log::appender::AppenderHandle;
+use crate::objects::context::handle::ShipperHandle;
+use crate::permissions::{Caller, subscription_may_see};
+use crate::subscriptions::attachments::Attachments;
+use crate::subscriptions::attachments::reports::{
     DepartedPositions, FinalReports, Pusher, VANISHED_FOR, VanishedPod, is_failure,
 };
-use crate::member::permissions::{Caller, subscription_may_see};
 
 /// The number of listed streams per subscription, by default and at most.
 const LISTED_STREAMS: usize = 10;
@@ -103,24 +106,38 @@ struct Progress<'a> {
 
 impl LagSnapshot {
     /// Returns `None` unless this replica leads.
-    pub(crate) fn take(member: &Member) -> Option<Self> {
+    pub(crate) fn take(
+        attachments: &Attachments,
+        view: &View,
+        shipper: &ShipperHandle,
+        appender: &AppenderHandle,
+    ) -> Option<Self> {
         // The reports are read first, so that no position is ahead of the State, and a final report
         // that is missing here has been applied.
-        let attachments = member.attachments.snapshot();
-        let image = member.view.image();
+        let attachments = attachments.snapshot();
+        let image = view.image();
         Some(Self {
             state: image.state,
             live: image.live,
-            archived_ends: member.shipper.archived_ends(),
-            archive_interval_ms: millis(member.shipper.archive_interval()),
+            archived_ends: shipper.archived_ends(),
+            archive_interval_ms: millis(shipper.archive_interval()),
             pushers: attachments.pushers,
             final_reports: attachments.final_reports,
             vanished: attachments.vanished,
             departed: attachments.departed,
             now: Instant::now(),
-            time_ms: member.appender.log_time_ms()?,
-            running_ms: member.appender.running_ms()?,
+            time_ms: appender.log_time_ms()?,
+            running_ms: appender.running_ms()?,
         })
+    }
+
+    /// Returns the final reports of the subscriptions that exist, and those of deleted ones.
+    pub(crate) fn into_final_reports(self) -> [BTreeMap<String, Arc<FinalReports>>; 2] {
+        let (existing, deleted) = self
+            .final_reports
+            .into_iter()
+            .partition(|(name, _)| self.state.subscription(name).is_some());
+        [existing, deleted]
     }
 
     /// Returns the totals of all subscriptions, without their streams.

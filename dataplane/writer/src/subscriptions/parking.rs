@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pyramid_protocol::Grantee;
 use pyramid_state::{State, Stream, namespace};
 
-use super::permissions::{AccessDecision, Caller, Permission};
+use crate::permissions::{AccessDecision, Caller, Permission};
 
 /// A set of the target's readers, with one bit for each.
 type ReaderSet = u128;

@@ -11,7 +11,7 @@ use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth, PushState};
 use pyramid_protocol::shard::split_cursor_name;
 use tokio::time::Instant;
 
-use crate::member::permissions::Caller;
+use crate::permissions::Caller;
 
 /// A pusher's reports are stale once it has sent nothing for this long. It reports every 10 s.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(25);

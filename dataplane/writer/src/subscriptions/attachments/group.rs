@@ -17,8 +17,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::reports::{BrokenCall, Departures, PodKey, Pusher, VANISHED_PODS_MAX, VanishedPod};
-use crate::member::leases::{Candidate, Grant, LEASE_DURATION, LeaseTable, Move};
 use crate::memory::MemoryReservation;
+use crate::subscriptions::leases::{Candidate, Grant, LEASE_DURATION, LeaseTable, Move};
 
 /// The time between two updates if nothing changes, with and without leases.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
