@@ -164,7 +164,7 @@ components:
     Record:
       type: object
       description: Reads and pushes have all fields, but a key only if the record has one, and `erased` only if it is true. An append needs only the value, and is refused if a record or a header has an unknown member.
-      not: {required: [key, key_base64]}
+      not: {required: [key, key_encoded]}
       # With oneOf, generators would not make a class.
       if: {required: [value]}
       then: {not: {required: [value_base64]}}
@@ -173,8 +173,8 @@ components:
         offset: {type: integer, format: int64, description: The number of the record in its stream.}
         time_ms: {type: integer, format: int64, description: The Unix time of the append in milliseconds.}
         next: {$ref: "#/components/schemas/Position"}
-        key: {type: string, description: At most 2048 bytes. Records with equal keys stay in order.}
-        key_base64: {type: string, contentEncoding: base64, description: Replaces `key` if that is not UTF-8 or has control characters.}
+        key: {type: string, description: "At most 2048 bytes. Records with equal keys stay in order. It is refused if it has a % with two hexadecimal digits."}
+        key_encoded: {type: string, description: "The percent-encoded key. It replaces `key` if that is not UTF-8, or has a control character or a % with two hexadecimal digits."}
         value: {type: string, description: The value as text.}
         value_base64: {type: string, contentEncoding: base64, description: Replaces `value` if that is not UTF-8 or has control characters.}
         headers: {type: array, maxItems: 256, items: {$ref: "#/components/schemas/Header"}}

@@ -256,7 +256,7 @@ def measure_erase(tools, arguments):
         for affected in (0, chunks):
             before, start = writer.control(), writer.processor_seconds()
             keys = (f"--key={chunk}-0" for chunk in range(affected))
-            writer.stream("erase", "people", "--key=nobody", *keys, "--reason=benchmark", "--yes")
+            writer.stream("erase", "people", "--key=nobody", *keys, "--reason=benchmark", "--no-count", "--yes")
             wait_until(lambda: info().erasure.unscanned_records == 0)
             scanned = writer.processor_seconds()
             wait_until(lambda: not info().HasField("erasure"))

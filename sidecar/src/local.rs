@@ -538,6 +538,13 @@ impl Writer for LocalService {
         Err(unsupported_call())
     }
 
+    async fn check_erasure(
+        &self,
+        _request: Request<pb::CheckErasureRequest>,
+    ) -> Result<Response<pb::CheckErasureResponse>, Status> {
+        Err(unsupported_call())
+    }
+
     async fn list_erasures(
         &self,
         _request: Request<pb::ListErasuresRequest>,

@@ -83,6 +83,21 @@ impl Client {
         .await
     }
 
+    /// Returns the subscriptions that an erasure would overtake, and the keys that were erased before.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time.
+    pub async fn check_erasure(
+        &self,
+        request: pb::CheckErasureRequest,
+    ) -> Result<pb::CheckErasureResponse, Error> {
+        self.call(request, |mut grpc, request| async move {
+            grpc.check_erasure(request).await
+        })
+        .await
+    }
+
     /// Lists the pending and the last complete erasures of a stream, ordered by id. Requires the
     /// `manage` permission.
     ///

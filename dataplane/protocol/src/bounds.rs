@@ -24,6 +24,7 @@ use crate::pb::v1::{self as pb, Reason, Refusal};
 macro_rules! count_max {
     (AttachHello.leases) => { 2 * limits::SUBSCRIPTION_STREAMS_MAX };
     (AttachReport.streams) => { 2 * limits::SUBSCRIPTION_STREAMS_MAX };
+    (CheckErasureRequest.keys) => { 2 * limits::ERASURE_SELECTORS_MAX };
     (CursorUpdate.others) => { 2 * limits::CURSOR_OTHERS_MAX };
     (EraseRequest.$list:ident) => { 2 * limits::ERASURE_SELECTORS_MAX };
     (ReadRequest.chunk_versions) => { 2 * limits::CHUNK_VERSIONS_MAX };

@@ -4,8 +4,9 @@
 //! {"offset":7,"time_ms":1790000000000,"next":"4711:0:8","key":"ann","value":"tea","headers":[]}
 //! ```
 //!
-//! Text is written as `value`, and anything else as `value_base64`. The same holds for the key,
-//! which is left out if it is empty. `docs/reference/http-conventions.md` describes the form.
+//! Text is written as `value`, and anything else as `value_base64`. A key is written as `key` if
+//! that text can name no other key, and otherwise as `key_encoded`, in the [spelling](crate::key)
+//! of flags. `docs/reference/http-conventions.md` describes the form.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,7 @@ use serde_json::ser::Formatter;
 use serde_json::{Map, Value};
 
 use crate::pb::v1 as pb;
-use crate::{Batch, Offset, Position, PositionToken, Records, batch, records};
+use crate::{Batch, Offset, Position, PositionToken, Records, batch, key, records};
 
 /// The HTTP header that every request to the pusher needs, and that every push has.
 pub const VERSION_HEADER: &str = "pyramid-version";
@@ -41,7 +42,7 @@ pub struct JsonRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
+    key_encoded: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -86,7 +87,7 @@ const RECORD_MEMBERS: [&str; 8] = [
     "time_ms",
     "next",
     "key",
-    "key_base64",
+    "key_encoded",
     "value",
     "value_base64",
     "headers",
@@ -166,9 +167,18 @@ pub enum Error {
     #[error("expected exactly one of `value` and `value_base64`")]
     Value,
     /// A record has two keys.
-    #[error("expected only one of `key` and `key_base64`")]
+    #[error("expected only one of `key` and `key_encoded`")]
     Key,
-    /// A binary key or value is not padded standard Base64.
+    /// A plain key may be a copy of a percent-encoded one.
+    #[error(
+        "`key` has a % with two hexadecimal digits, so it could name two keys; send the key \
+         percent-encoded in `key_encoded`, with % as %25"
+    )]
+    AmbiguousKey,
+    /// An encoded key has a `%` without its two digits.
+    #[error("`key_encoded` is not percent-encoded; write % as %25")]
+    KeyEncoding,
+    /// A binary value is not padded standard Base64.
     #[error("invalid Base64")]
     Base64,
     /// A record exceeds a limit.
@@ -210,10 +220,10 @@ impl JsonRecord {
             }
         };
         let headers = record.headers.iter().map(header).collect();
-        let (key, key_base64) = if record.key.is_empty() {
-            (None, None)
-        } else {
-            encode_value(&record.key)
+        let (key, key_encoded) = match key::as_plain_text(&record.key) {
+            Some("") => (None, None),
+            Some(text) => (Some(text.to_owned()), None),
+            None => (None, Some(key::format(&record.key))),
         };
         let (value, value_base64) = encode_value(&record.value);
         let offset = Some(offset.get());
@@ -223,7 +233,7 @@ impl JsonRecord {
             time_ms,
             next,
             key,
-            key_base64,
+            key_encoded,
             value,
             value_base64,
             headers,
@@ -241,7 +251,7 @@ impl JsonRecord {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Syntax`], [`Error::Key`], [`Error::Value`] or [`Error::Base64`].
+    /// Returns [`Error::Syntax`], or an error of [`Self::into_record`].
     pub fn parse(json: &[u8]) -> Result<pb::Record, Error> {
         serde_json::from_slice::<Self>(json)?.into_record()
     }
@@ -250,7 +260,7 @@ impl JsonRecord {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Key`], [`Error::Value`] or [`Error::Base64`].
+    /// Fails if the key or a value has two forms or an invalid one, or if a value is missing.
     pub fn into_record(self) -> Result<pb::Record, Error> {
         let header = |JsonHeader {
                           name,
@@ -262,10 +272,12 @@ impl JsonRecord {
                 value: decode_value(value, value_base64)?,
             })
         };
-        let key = match (self.key, self.key_base64) {
+        let key = match (self.key, self.key_encoded) {
             (None, None) => Bytes::new(),
             (Some(_), Some(_)) => return Err(Error::Key),
-            (text, base64) => decode_value(text, base64)?,
+            (Some(text), None) if key::is_ambiguous(&text) => return Err(Error::AmbiguousKey),
+            (Some(text), None) => text.into(),
+            (None, Some(text)) => key::percent_decode(&text).ok_or(Error::KeyEncoding)?.into(),
         };
         Ok(pb::Record {
             key,
@@ -535,7 +547,7 @@ mod tests {
         let records = json!([
             {"offset": 3, "time_ms": 9, "key": "k", "value": "v", "new": 1,
              "headers": [{"name": "h", "value": "w", "new": 1}]},
-            {"offset": 4, "time_ms": 9, "key_base64": "aw==", "value_base64": "dg==",
+            {"offset": 4, "time_ms": 9, "key_encoded": "%6B", "value_base64": "dg==",
              "headers": [{"name": "h", "value_base64": "dw=="}]},
         ]);
         let records = push(records, "parked").batches.into_iter().map(|batch| {
@@ -552,11 +564,13 @@ mod tests {
     }
 
     #[test]
-    fn key_is_text_or_base64_or_absent() {
+    fn key_is_text_or_encoded_or_absent() {
         for (key, field) in [
             ("", ""),
             ("Zürich", r#""key":"Zürich","#),
-            ("\0", r#""key_base64":"AA==","#),
+            ("50% off", r#""key":"50% off","#),
+            ("a%40b", r#""key_encoded":"a%2540b","#),
+            ("a\nb", r#""key_encoded":"a%0Ab","#),
         ] {
             let record = pb::Record {
                 key: key.into(),
@@ -581,7 +595,9 @@ mod tests {
             r#"{"value":"a","value_base64":"YQ=="}"#,
             r#"{"value_base64":"YQ"}"#,
             r#"{"value":"a","key":1}"#,
-            r#"{"value":"a","key":"a","key_base64":"YQ=="}"#,
+            r#"{"value":"a","key":"a","key_encoded":"a"}"#,
+            r#"{"value":"a","key":"a%40b"}"#,
+            r#"{"value":"a","key_encoded":"50%"}"#,
             r#"{"value":"a","header":[]}"#,
             r#"{"value":"a","headers":[{"name":"h"}]}"#,
         ] {
@@ -600,6 +616,24 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn copied_key_is_the_same_key_or_refused(text in "[%4Fa \"é]{1,6}", bytes: Vec<u8>) {
+            for key in [Bytes::from(text), Bytes::from(bytes)] {
+                let record = pb::Record { key: key.clone(), ..pb::Record::default() };
+                let json = JsonRecord::new(None, Offset::START, 1, &record);
+                let in_message = key::format(&key);
+                for copy in json.key.into_iter().chain(json.key_encoded).chain([in_message]) {
+                    let in_member = |member: &str| {
+                        let line = json!({member: copy, "value": ""}).to_string();
+                        JsonRecord::parse(line.as_bytes()).ok().map(|it| it.key)
+                    };
+                    let parsed = [key::parse(&copy).ok(), in_member("key"), in_member("key_encoded")];
+                    prop_assert!(parsed.iter().any(Option::is_some));
+                    prop_assert!(parsed.iter().flatten().all(|it| *it == key), "{}", copy);
+                }
+            }
+        }
+
         #[test]
         fn every_record_survives(bytes: Vec<u8>, text: String) {
             for record in [record(&bytes, text.as_bytes()), record(text.as_bytes(), &bytes)] {

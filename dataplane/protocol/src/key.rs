@@ -1,8 +1,8 @@
-//! The spelling of a record's key in flags, manifests, URLs and messages.
+//! The spelling of a record's key in flags, manifests, URLs, messages and JSON.
 //!
 //! It is percent-encoded, so that text can name any bytes: `%` and two hexadecimal digits are one
-//! byte, and every other character stands for its UTF-8. Only a whole record has
-//! [another form](crate::json).
+//! byte, and every other character stands for its UTF-8. The `key` of a
+//! [JSON record](crate::json) is plain text, so it never holds text that [`is_ambiguous`].
 
 use bytes::Bytes;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
@@ -72,11 +72,27 @@ pub fn format(key: &[u8]) -> String {
     text
 }
 
+/// Returns whether `text` may name one key as plain text, and another one if it is decoded.
+#[must_use]
+pub fn is_ambiguous(text: &str) -> bool {
+    text.split('%').skip(1).any(starts_with_hex)
+}
+
+/// Returns the key as plain text, unless a copy of that text could name another key. A line break,
+/// for example, would turn it into two keys in a file.
+#[must_use]
+pub fn as_plain_text(key: &[u8]) -> Option<&str> {
+    let text = str::from_utf8(key).ok()?;
+    (!is_ambiguous(text) && !text.contains(char::is_control)).then_some(text)
+}
+
+fn starts_with_hex(text: &str) -> bool {
+    text.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2
+}
+
 /// Decodes `text`, unless it has a `%` without two hexadecimal digits.
 #[must_use]
 pub fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let starts_with_hex =
-        |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     text.split('%')
         .skip(1)
         .all(starts_with_hex)

@@ -226,7 +226,7 @@ impl ErasureRules {
     }
 
     /// Returns the offset below which the records of a key are erased.
-    fn end_of(&self, digest: &KeyDigest) -> u64 {
+    pub(super) fn end_of(&self, digest: &KeyDigest) -> u64 {
         let rule = self
             .keys
             .get(&part_of(digest))

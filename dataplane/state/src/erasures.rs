@@ -67,6 +67,12 @@ impl Erasures {
         self.enforced.may_select(offsets) || self.requested.may_select(offsets)
     }
 
+    /// Returns whether an erasure has named the key with this digest.
+    #[must_use]
+    pub fn has_key(&self, digest: &KeyDigest) -> bool {
+        self.enforced.end_of(digest) > 0 || self.requested.end_of(digest) > 0
+    }
+
     /// Works like [`ErasureRules::erase`], with all rules.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ import os
 import time
 from base64 import b64decode
 from contextlib import suppress
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 import httpx
 import uvicorn
@@ -44,7 +44,7 @@ pyramid = httpx.Client(base_url=f"{PUSHER}/v1", headers={"Pyramid-Version": "1"}
 
 def parse_event(record):
     event = json.loads(record["value"] if "value" in record else b64decode(record["value_base64"]))
-    return event | {"account": record["key"] if "key" in record else b64decode(record["key_base64"]).decode()}
+    return event | {"account": record["key"] if "key" in record else unquote(record["key_encoded"], errors="strict")}
 
 
 def check_complete(push):

@@ -112,7 +112,7 @@ def to_record(message):
         key = sha256(key).hexdigest().encode() if key else None
     headers += [(header_name(name, value), value) for name, value in message.headers() or []]
     return {
-        "key_base64": to_base64(key),
+        "key_encoded": quote(key or b""),
         "value_base64": to_base64(message.value()),
         "headers": [{"name": name, "value_base64": to_base64(value)} for name, value in headers],
     }

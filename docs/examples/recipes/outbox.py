@@ -143,7 +143,7 @@ def encode_batch(name, base, rows):
     """Yields a record for each row."""
     for mark, key, value in rows:
         yield {
-            "key_base64": b64encode(key).decode(),
+            "key_encoded": quote(key),
             "value_base64": b64encode(value).decode(),
             "headers": [{"name": "mark", "value": mark}, {"name": BATCH_HEADER, "value": f"{name} {base} {len(rows)}"}],
         }

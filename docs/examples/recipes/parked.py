@@ -7,6 +7,7 @@ import json
 import os
 from base64 import b64decode
 from hashlib import sha256
+from urllib.parse import unquote_to_bytes
 
 import uvicorn
 from fastapi import FastAPI, Request
@@ -48,7 +49,7 @@ def parse_order(record):
 
 def is_original_pending(db, copy, headers):
     """Returns whether the subscription that parked a record can still deliver or omit the original."""
-    key = copy["key"].encode() if "key" in copy else b64decode(copy.get("key_base64", ""))
+    key = copy["key"].encode() if "key" in copy else unquote_to_bytes(copy.get("key_encoded", ""))
     parked_stream_id, parked_epoch, parked_offset = map(int, headers["parked-position"].split(":"))
     unsplit = f"{headers['parked-subscription']}:{headers['parked-stream']}"
     cursor = unsplit

@@ -11,10 +11,10 @@ import httpx
 
 PUSHER = os.environ.get("PYRAMID_PUSHER", "http://127.0.0.1:7410")
 FILE_BYTES_MAX = 100_000_000  # The size of one file's records, before compression.
-CONVERT = """COPY (SELECT "offset", to_timestamp(time_ms / 1000) AS time, next, key, key_base64, value, value_base64, headers,
+CONVERT = """COPY (SELECT "offset", to_timestamp(time_ms / 1000) AS time, next, key, key_encoded, value, value_base64, headers,
                           erased IS TRUE AS erased
                    FROM read_ndjson('.new.jsonl', columns = {
-                       "offset": 'bigint', time_ms: 'bigint', next: 'text', key: 'text', key_base64: 'text', erased: 'boolean',
+                       "offset": 'bigint', time_ms: 'bigint', next: 'text', key: 'text', key_encoded: 'text', erased: 'boolean',
                        value: 'text', value_base64: 'text', headers: 'struct(name text, value text, value_base64 text)[]'}))
              TO '.new' (FORMAT parquet, COMPRESSION zstd)"""
 

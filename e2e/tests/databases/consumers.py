@@ -5,6 +5,7 @@ import sys
 from base64 import b64encode
 from collections import Counter
 from dataclasses import dataclass
+from urllib.parse import quote
 
 from harness import RECIPES, ROOT
 
@@ -45,7 +46,7 @@ class Order:
         return text.encode("utf-16" if self.offset % 5 < 2 else "utf-8")
 
     def record(self):
-        return {"key_base64": b64encode(self.key).decode(), "value_base64": b64encode(self.value).decode()}
+        return {"key_encoded": quote(self.key), "value_base64": b64encode(self.value).decode()}
 
 
 def by_key(rows):

@@ -16,6 +16,7 @@ from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from types import SimpleNamespace
+from urllib.parse import unquote_to_bytes
 
 import httpx
 import psycopg
@@ -40,7 +41,8 @@ def import_program():
 
 
 def field_bytes(record, name):
-    return b64decode(record.get(f"{name}_base64", "")) or record.get(name, "").encode()
+    encoded = b64decode(record.get(f"{name}_base64", "")) or unquote_to_bytes(record.get(f"{name}_encoded", ""))
+    return encoded or record.get(name, "").encode()
 
 
 class OutboxTest(TestCase):

@@ -280,7 +280,15 @@ class Api(TestCase):
         for sent, status in [(key, 200), (key + "k", 400)]:
             self.assertEqual(self.api.post(RECORDS, content="tea", headers={"Pyramid-Key": sent}).status_code, status)
         [record] = lines(self.api.get(f"{RECORDS}?key={key}"))
-        self.assertEqual(base64.b64decode(record["key_base64"]), b"\xff" * 2048)
+        self.assertEqual(record["key_encoded"], key)
+
+        # A copy of a key that looks percent-encoded is that key, or is refused.
+        copy, jsonl = "ann%2540example.com", {"Content-Type": "application/vnd.pyramid.records+jsonl"}
+        self.api.post(RECORDS, content="tea", headers={"Pyramid-Key": copy}).raise_for_status()
+        for member, status in [("key_encoded", 200), ("key", 400)]:
+            response = self.api.post(RECORDS, content=json.dumps({member: copy, "value": "tea"}), headers=jsonl)
+            self.assertEqual(response.status_code, status)
+        self.assertEqual([it["key_encoded"] for it in lines(self.api.get(f"{RECORDS}?key={copy}"))], [copy] * 2)
 
         cursor = {"Pyramid-Cursor": "%2F" * 1024}
         first = "%2C" * 2048

@@ -142,8 +142,8 @@ class Relay(Scenario):
         push = {"subscription": "relay", "stream": "orders", "cursor": "relay:orders", "base": stream["first"], "next": stream["next"],
                 "positions": {"relay:orders": stream["next"]}, "records": outputs}
         self.api.post(f"/streams/{self.output}/push", json=push).raise_for_status()
-        stored = [(it.get("key") or it["key_base64"], it.get("value") or it["value_base64"]) for it in self.records(self.output)]
-        self.assertEqual(stored, [("new", "tea"), ("ann", "new"), ("new", "/w=="), ("AMg=", "new")])
+        stored = [(it.get("key") or it["key_encoded"], it.get("value") or it["value_base64"]) for it in self.records(self.output)]
+        self.assertEqual(stored, [("new", "tea"), ("ann", "new"), ("new", "/w=="), ("%00%C8", "new")])
 
     def test_relay(self):
         self.write_manifest(shards=1)
@@ -193,5 +193,5 @@ class KafkaImport(Scenario):
         self.kafka.flush()
         self.run_until("the tombstone is imported", lambda: self.end() > len(self.expected))
         last = self.records(self.output)[-1]
-        self.assertEqual((last["key_base64"], last["value"], [it["name"] for it in last["headers"]]),
-                         ("/w==", "", ["kafka-offset", "kafka-time-ms", "kafka-tombstone", "source"]))
+        self.assertEqual((last["key_encoded"], last["value"], [it["name"] for it in last["headers"]]),
+                         ("%FF", "", ["kafka-offset", "kafka-time-ms", "kafka-tombstone", "source"]))

@@ -11,6 +11,7 @@ import unittest
 from base64 import b64decode
 from hashlib import sha256
 from pathlib import Path
+from urllib.parse import unquote_to_bytes
 
 from confluent_kafka import OFFSET_END, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic, OffsetSpec
@@ -82,6 +83,8 @@ def bytes_of(item, field):
     """Returns a field of a record or header in either of its forms, or None."""
     if f"{field}_base64" in item:
         return b64decode(item[f"{field}_base64"])
+    if f"{field}_encoded" in item:
+        return unquote_to_bytes(item[f"{field}_encoded"])
     return item[field].encode() if field in item else None
 
 

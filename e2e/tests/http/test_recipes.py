@@ -72,7 +72,7 @@ class Recipes(TestCase):
     def test_search_for_a_hot_key_counts_every_form_of_key(self):
         self.start_dev()
         self.pyramid("stream", "create", "orders")
-        keys = [{"key_base64": "/w=="}] * 4 + [{"key": "/w=="}] * 3 + [{"key": "null"}] * 2 + [{}]
+        keys = [{"key_encoded": "%FF"}] * 4 + [{"key": "FF"}] * 3 + [{"key": "null"}] * 2 + [{}]
         self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps(it | {"value": ""}) for it in keys))
         command = re.search(".*uniq -c.*", (ROOT / "docs/guides/scale-a-consumer.md").read_text())[0]
         result = self.run_command("sh", "-c", f"accepted=0; {command}")
@@ -258,7 +258,7 @@ class Recipes(TestCase):
             return self.run_command(sys.executable, "-c", source, "orders", "lake/orders")
 
         def exported():
-            query = 'SELECT "offset", epoch_ms(time), next, key, key_base64, value, value_base64, headers FROM read_parquet(?) ORDER BY 1'
+            query = 'SELECT "offset", epoch_ms(time), next, key, key_encoded, value, value_base64, headers FROM read_parquet(?) ORDER BY 1'
             return duckdb.execute(query, [f"{self.directory}/lake/orders/*.parquet"]).fetchall()
 
         empty = export()
@@ -272,7 +272,7 @@ class Recipes(TestCase):
         self.append_orders(ORDERS[1500:])
         self.pyramid("stream", "seal", "orders", "--wait")
         odd = [{"value_base64": "AP8=", "headers": [{"name": "a", "value_base64": "/w=="}]},
-               {"key": "ann", "value": ""}, {"key_base64": "/w==", "value": "a\u2028\n"},
+               {"key": "ann", "value": ""}, {"key_encoded": "%FF", "value": "a\u2028\n"},
                {"value": '{"customer":"c0","cents":"1,00"}'}, {"value": "", "erased": True},
                {"value": '{"customer":"\x7f","cents":1}'}]
         self.pyramid("stream", "append", "orders", "--import", input="\n".join(map(json.dumps, odd)))
@@ -280,7 +280,7 @@ class Recipes(TestCase):
         self.assertEqual([run.wait() for run in runs], [0, 0], self.logged())
         self.assertIn("exported up to offset 2005\n", self.logged())
         blank = {"value": None, "value_base64": None}
-        expected = [(it["offset"], it["time_ms"], it["next"], *map(it.get, ["key", "key_base64", "value", "value_base64"]),
+        expected = [(it["offset"], it["time_ms"], it["next"], *map(it.get, ["key", "key_encoded", "value", "value_base64"]),
                      [blank | header for header in it["headers"]])
                     for it in map(json.loads, self.api.get("/streams/orders/records").content.splitlines())]
         self.assertEqual((len(expected), exported()), (len(ORDERS) + len(odd), expected))

@@ -162,7 +162,7 @@ class Recipes(Database):
             push(parent, "7:0:0", "7:0:0", positions={f"billing:{parent}": f"7:0:{SPLIT_MARKER + count}"} | shards)
 
         # These are the shards of a key as text, a binary key and no key.
-        keys = [({"key": "customer-17"}, "orders#27/32"), ({"key_base64": "AA=="}, "orders#0/2"), ({}, "orders#3/32")]
+        keys = [({"key": "customer-17"}, "orders#27/32"), ({"key_encoded": "%00"}, "orders#0/2"), ({}, "orders#3/32")]
         for n, (key, shard) in enumerate(keys):
             copy = key | parked_copy(n)
             self.assertEqual(push("orders-parked", f"8:0:{n}", f"8:0:{n + 1}", [copy]), 503)

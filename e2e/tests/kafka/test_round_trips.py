@@ -49,7 +49,7 @@ class Record(NamedTuple):
 
     def to_json(self):
         headers = [{"name": name, "value_base64": b64encode(value).decode()} for name, value in self.headers]
-        return {"key_base64": b64encode(self.key).decode(), "value_base64": b64encode(self.value).decode(), "headers": headers}
+        return {"key_encoded": quote(self.key), "value_base64": b64encode(self.value).decode(), "headers": headers}
 
     def without(self, is_removed):
         return self._replace(headers=tuple(it for it in self.headers if not is_removed(it[0])))

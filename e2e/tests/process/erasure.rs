@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use pyramid_client::Client;
 use pyramid_e2e::network::{self, Host};
-use pyramid_e2e::process::{DEADLINE, log_line, wait_until};
+use pyramid_e2e::process::{DEADLINE, TestDir, log_line, wait_until};
 use pyramid_e2e::writer::CLUSTER_ID;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::{SystemEntropy, Threads};
@@ -19,6 +19,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::http::run_python_with;
+use crate::languages::Postgresql;
 use crate::markers::{
     MarkedStream, Markers, SearchResult, check_absent, found_in, marker, search_bytes,
     search_objects,
@@ -62,6 +64,33 @@ async fn complete_erasure_leaves_no_marker() {
         let mut cluster = env.cluster.take().unwrap();
         Box::pin(run(&env, &mut cluster)).await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn guide_leaves_the_person_nowhere() {
+    // The markers of the two customers in `test_erasure.py`.
+    const PERSON: u64 = 4711;
+    const OTHER: u64 = 17;
+    if !network::isolate().await.unwrap() {
+        return;
+    }
+    let dir = TestDir::new().unwrap();
+    let server = Postgresql::start(&dir).await.unwrap();
+    let data = dir.join("data");
+    std::fs::create_dir(&data).unwrap();
+    let variables = [
+        ("DATABASE_URL", server.url.as_str()),
+        ("DATA_DIR", data.to_str().unwrap()),
+    ];
+    run_python_with("test_erasure", &variables).await;
+
+    let entries = std::fs::read_dir(data.join("objects")).unwrap();
+    let mut ids = entries.filter_map(|it| it.unwrap().file_name().to_str()?.parse().ok());
+    let mut found = search_directory_store(&data, ids.next().unwrap()).unwrap();
+    let files = read_files(&data, ".").unwrap().into_iter();
+    found.extend(files.map(|(name, bytes)| (name, search_bytes(&bytes))));
+    check_absent(&found, &Markers::from([PERSON])).unwrap();
+    assert!(found_in(&found, ".pyc").contains(&OTHER), "{found:?}");
 }
 
 async fn run(env: &TestEnv, cluster: &mut Cluster) -> anyhow::Result<()> {
@@ -239,15 +268,19 @@ fn names() -> anyhow::Result<ObjectNames> {
 
 /// Searches all objects. [`erase_under_faults`] checks the files of unfinished uploads.
 fn search_bucket(env: &TestEnv) -> anyhow::Result<SearchResult> {
+    search_directory_store(&env.dir.join(""), ClusterId::new(CLUSTER_ID))
+}
+
+/// Searches the store `objects` in `dir`, with the key file next to it.
+fn search_directory_store(dir: &Path, cluster_id: ClusterId) -> anyhow::Result<SearchResult> {
     let mut objects = Vec::<(ObjectKey, Bytes)>::new();
-    let cluster_id = ClusterId::new(CLUSTER_ID).to_string();
-    for (name, bytes) in read_files(&env.dir.join("objects"), &cluster_id)? {
+    for (name, bytes) in read_files(&dir.join("objects"), &cluster_id.to_string())? {
         objects.push((name.parse()?, bytes.into()));
     }
     search_objects(
         &objects,
-        &names()?,
-        &Keks::load(&env.dir.join("kek"))?,
+        &ObjectNames::new("", cluster_id)?,
+        &Keks::load(&dir.join("kek"))?,
         Vec::new(),
     )
 }

@@ -11,6 +11,11 @@ use crate::languages::{Postgresql, example};
 
 /// Runs a file or a class of tests, with this value of `DATABASE_URL`.
 async fn run_python(module: &str, database_url: &str) {
+    run_python_with(module, &[("DATABASE_URL", database_url)]).await;
+}
+
+/// Runs a file or a class of tests, with these environment variables.
+pub(crate) async fn run_python_with(module: &str, variables: &[(&str, &str)]) {
     let programs = program("pyramid").unwrap().with_file_name("");
     let python = example("python/bin/python").unwrap();
     let script = format!(
@@ -30,7 +35,7 @@ async fn run_python(module: &str, database_url: &str) {
     ]);
     shell
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/http"))
-        .env("DATABASE_URL", database_url);
+        .envs(variables.iter().copied());
     let output = shell
         .stdin(Stdio::null())
         .kill_on_drop(true)

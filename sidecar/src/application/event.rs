@@ -504,7 +504,7 @@ mod tests {
             lines[0],
             concat!(
                 r#"{"id":"7-2-9","source":"/streams/shop/a%20b","position":"7:2:9","offset":9,"#,
-                r#""time_ms":1700000000007,"key_base64":"/w==","value":"a\nb","headers":[]}"#
+                r#""time_ms":1700000000007,"key_encoded":"%FF","value":"a\nb","headers":[]}"#
             )
         );
         assert!(

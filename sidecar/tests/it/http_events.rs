@@ -209,7 +209,7 @@ async fn limited_read_of_a_key_loses_nothing() {
 #[tokio::test(start_paused = true)]
 async fn filter_that_cannot_be_applied_is_refused() {
     let (_writer, _application, pusher) = start_all().await;
-    for query in ["key=ann&last=1", "key=ann&key=bob", "key_base64=YQ"] {
+    for query in ["key=ann&last=1", "key=ann&key=bob", "key_encoded=YQ"] {
         assert_eq!(get(&pusher, query, "").await.0, "400", "{query}");
     }
 }

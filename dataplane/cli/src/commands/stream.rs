@@ -6,6 +6,7 @@ mod conditional;
 pub(crate) mod control;
 pub(crate) mod cursor;
 mod erase;
+mod erasures;
 mod export;
 mod loss;
 mod permissions;
@@ -63,9 +64,9 @@ enum Command {
     /// Discard the records before an offset.
     Trim(control::TrimArgs),
     /// Erase the records of some keys, or at some offsets.
-    Erase(erase::EraseArgs),
-    /// List the erasures of a stream, and show their progress.
-    Erasures(erase::ListArgs),
+    Erase(erase::Args),
+    /// List the erasures of streams, and show their progress.
+    Erasures(erasures::Args),
     /// Accept that the lost records of a stream will not be restored.
     AcceptLoss(loss::AcceptArgs),
     /// Set how long records are retained.
@@ -99,8 +100,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Export(args) => Box::pin(export::run(args, backend, output)).await,
         Command::Seal(args) => control::seal(args, backend, output).await,
         Command::Trim(args) => control::trim(args, backend, output).await,
-        Command::Erase(args) => Box::pin(erase::erase(args, backend, output)).await,
-        Command::Erasures(args) => erase::list(args, backend, output).await,
+        Command::Erase(args) => Box::pin(erase::run(args, backend, output)).await,
+        Command::Erasures(args) => erasures::run(args, backend, output).await,
         Command::AcceptLoss(args) => loss::accept(args, backend, output).await,
         Command::SetRetention(args) => control::set_retention(args, backend, output).await,
         Command::Permissions(args) => permissions::show(args, backend, output).await,

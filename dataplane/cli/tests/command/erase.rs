@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::cursors::stream;
-use crate::harness::{DevProcess, path_str};
+use crate::harness::{CommandOutput, DevProcess, path_str, without_delay_notices};
 
 /// Returns the key, the value and the flag `erased` of each record.
 fn records(dev: &DevProcess, name: &str) -> Vec<Value> {
@@ -11,6 +11,157 @@ fn records(dev: &DevProcess, name: &str) -> Vec<Value> {
     read.iter()
         .map(|it| json!([it["key"], it["value"], it["erased"]]))
         .collect()
+}
+
+/// Asserts success, and returns the notices and each stream's count.
+#[track_caller]
+fn notices_and_counts(erased: CommandOutput) -> (String, Value) {
+    assert_eq!(erased.code, Some(0), "{erased:?}");
+    let count = |line| serde_json::from_str::<Value>(line).unwrap()["matching_records"].clone();
+    let counts = erased.stdout.lines().map(count).collect();
+    (without_delay_notices(&erased.stderr), counts)
+}
+
+fn erase(dev: &DevProcess, arguments: &str) -> CommandOutput {
+    stream(
+        dev,
+        &format!("erase {arguments} --reason r --yes --output json"),
+    )
+}
+
+#[test]
+fn typo_fails_and_a_repetition_succeeds() {
+    let dev = DevProcess::start().with_orders(&["tea"]);
+    stream(&dev, "create refunds").ok();
+    stream(&dev, "append orders rice salt --key ann").ok();
+    let error = erase(&dev, "orders refunds --key nan").expect_failure(1);
+    assert!(
+        error.contains("the key nan") && error.contains("nothing was erased: no record of"),
+        "{error}"
+    );
+    assert_eq!(
+        stream(&dev, "erasures orders refunds --output json").ok(),
+        ""
+    );
+    let error = stream(&dev, "erase orders --key ann --reason r").expect_failure(1);
+    assert!(error.contains("key ann: 2 records"), "{error}");
+
+    let warnings = "warning: no record has the key bob\nwarning: no record of refunds matches\n";
+    assert_eq!(
+        notices_and_counts(erase(&dev, "orders refunds --key ann --key bob")),
+        (warnings.to_owned(), json!([2, 0]))
+    );
+    let (_, counts) = notices_and_counts(erase(&dev, "orders --key ann"));
+    assert_eq!(counts, json!([0]));
+    erase(&dev, "orders --key nan").expect_failure(1);
+    let (_, counts) = notices_and_counts(erase(&dev, "orders --key nan --no-count"));
+    assert_eq!(counts, json!([null]));
+    let receipts = stream(&dev, "erasures orders refunds --output json").json();
+    assert_eq!(receipts.last().unwrap()["stream"], "refunds");
+}
+
+#[test]
+fn subscription_without_a_pusher_is_not_overtaken_silently() {
+    let dev = DevProcess::start().with_orders(&["tea"]);
+    stream(&dev, "create refunds").ok();
+    for name in ["orders", "refunds"] {
+        stream(&dev, &format!("append {name} deleted --key ann")).ok();
+    }
+    dev.run(["sub", "apply", "crm", "--stream=orders", "--attach=pusher"])
+        .ok();
+    let lag = "subscription crm lacks 2 records of orders (no pusher)";
+    let error = erase(&dev, "refunds orders --key ann --timeout 0s").expect_failure(1);
+    for expected in ["nothing was erased", lag, "--no-wait"] {
+        assert!(error.contains(expected), "{error}");
+    }
+    assert_eq!(stream(&dev, "read refunds").ok(), "deleted\n");
+
+    let (notices, counts) = notices_and_counts(erase(&dev, "refunds orders --key ann --no-wait"));
+    assert!(notices.contains(lag), "{notices}");
+    assert_eq!(counts, json!([1, 1]));
+    notices_and_counts(erase(&dev, "refunds orders --key ann --timeout 0s"));
+}
+
+#[test]
+fn positions_of_a_search_are_erased_in_their_own_streams() {
+    let dev = DevProcess::start().with_orders(&["tea"]);
+    stream(&dev, "create refunds").ok();
+    let mut found = String::new();
+    for name in ["orders", "refunds"] {
+        stream(&dev, &format!("append {name} secret --header customer=ann")).ok();
+        stream(&dev, &format!("append {name} rice")).ok();
+        found += &stream(
+            &dev,
+            &format!("read {name} --header customer=ann --output json"),
+        )
+        .ok();
+    }
+    let erase_found = |second| {
+        let arguments = [
+            "stream",
+            "erase",
+            "orders",
+            second,
+            "--positions=-",
+            "--reason=r",
+            "--yes",
+            "--output=json",
+        ];
+        dev.run_with_input(arguments, found.as_bytes())
+    };
+    erase_found("orders").expect_failure(1);
+    let error = erase(&dev, "orders refunds --offset 0").expect_failure(1);
+    assert!(error.contains("does not name its stream"), "{error}");
+    for expected in [json!([1, 1]), json!([0, 0])] {
+        assert_eq!(notices_and_counts(erase_found("refunds")).1, expected);
+    }
+    assert_eq!(stream(&dev, "read orders").stdout, "tea\nrice\n");
+    assert_eq!(stream(&dev, "read refunds").stdout, "rice\n");
+}
+
+#[test]
+fn key_copied_from_json_means_that_key() {
+    let dev = DevProcess::start().with_orders(&[]);
+    // Each key is followed by one that a wrong decoding would name.
+    let keys = [
+        "ann%2540example.com",
+        "ann@example.com",
+        "%FF",
+        "/w==",
+        "a%0Ab",
+        "a",
+        "a%20%22b'+",
+        "b",
+    ];
+    let record = |key| format!("{}\n", json!({"key_encoded": key, "value": key}));
+    let input = keys.map(record).concat();
+    dev.run_with_input(["stream", "append", "orders", "--import"], input.as_bytes())
+        .ok();
+    let mut file = String::new();
+    for record in stream(&dev, "read orders --output json")
+        .json()
+        .iter()
+        .step_by(2)
+    {
+        let copy = record.get("key").unwrap_or(&record["key_encoded"]);
+        let copy = copy.as_str().unwrap();
+        let read = dev.run(["stream", "read", "orders", "--key", copy]).ok();
+        assert_eq!(read.trim_end(), record["value"]);
+        file += &format!("{copy}\n");
+    }
+    let arguments = [
+        "stream",
+        "erase",
+        "orders",
+        "--file=-",
+        "--reason=r",
+        "--yes",
+    ];
+    dev.run_with_input(arguments, file.as_bytes()).ok();
+    assert_eq!(
+        stream(&dev, "read orders").stdout,
+        "ann@example.com\n/w==\na\nb\n"
+    );
 }
 
 #[test]
@@ -56,7 +207,7 @@ fn file_of_keys_is_split_and_reported_as_pending() {
     let file = dev.dir.path().join("keys.txt");
     std::fs::write(&file, keys.join("\r\n")).unwrap();
     let erase = format!(
-        "erase orders --file {} --reason ticket --yes --output json",
+        "erase orders --file {} --no-count --reason ticket --yes --output json",
         path_str(&file)
     );
     // Only the second request would have this key.

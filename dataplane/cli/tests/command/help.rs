@@ -154,6 +154,13 @@ impl ExampleSandbox {
                 self.shell("pyramid stream create kept && pyramid stream append kept tea")
                     .ok();
             }
+            "stream erase" => {
+                self.shell("pyramid stream append orders tea --key customer-4711")
+                    .ok();
+                // Nothing listens on its port, so it never catches up.
+                let outcome = self.shell("pyramid sub rm dev-orders --yes");
+                assert_eq!(outcome.code, Some(0), "{outcome:?}");
+            }
             "sub skip" => {
                 self.shell("seq 50 | pyramid stream append orders --key a")
                     .ok();

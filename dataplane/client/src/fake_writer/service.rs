@@ -298,6 +298,13 @@ impl Writer for FakeWriterService {
         Err(refusal(Reason::Unimplemented).into())
     }
 
+    async fn check_erasure(
+        &self,
+        _request: Request<pb::CheckErasureRequest>,
+    ) -> Result<Response<pb::CheckErasureResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
     async fn list_erasures(
         &self,
         _request: Request<pb::ListErasuresRequest>,

@@ -1,4 +1,4 @@
-//! `Writer.Erase` and `Writer.ListErasures`. See `docs/decisions/0065-erasure.md`.
+//! `Writer.Erase`, `CheckErasure` and `ListErasures`. See `docs/decisions/0065-erasure.md`.
 //!
 //! Only the digests of the keys leave this module. No refusal quotes a key.
 
@@ -14,7 +14,7 @@ use pyramid_protocol::limits::{
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_state::{AppendRefusal, ControlOutcome};
+use pyramid_state::{AppendRefusal, ControlOutcome, Stream};
 use pyramid_storage::KeyDigester;
 use tokio::time::sleep;
 
@@ -32,6 +32,9 @@ const ARCHIVE_SLOT_MS: u64 = 250;
 /// How long a call waits for that round. It ends before a client gives up its attempt.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The number of subscriptions that a check names.
+const LISTED_SUBSCRIPTIONS_MAX: usize = 100;
+
 pub(super) async fn erase(
     member: &Member,
     caller: &Caller,
@@ -41,18 +44,10 @@ pub(super) async fn erase(
     member.ensure_leader().await?;
     let stream_id = request.end.map(|end| end.stream_id);
     let stream = resolve(member, caller, Permission::Manage, &name, stream_id)?;
-    let end = request.end.and_then(|end| Position::try_from(end).ok());
-    let end = end.ok_or_else(|| {
-        bad_request("an erasure needs `end`; set it to the end of the stream, from GetStream")
-    })?;
+    let end = parse_end(request.end)?;
     check_selectors(&request, end.offset.get())?;
     check_reason(&request)?;
-    let end = member.view.read(|state, _| {
-        if state.drained_index().is_some() {
-            return Err(refusals::refusal(AppendRefusal::Drained));
-        }
-        in_current_epoch("the erasure's end", end, &stream, state)
-    })?;
+    let end = check_end(member, &stream, end)?;
     let digester = key_digester(member, &stream)?;
     // A waiting call must not keep an old version of the stream in memory.
     drop(stream);
@@ -78,6 +73,65 @@ pub(super) async fn erase(
     };
     wait_until_archived(member, id).await?;
     Ok(pb::EraseResponse { id })
+}
+
+pub(super) async fn check(
+    member: &Member,
+    caller: &Caller,
+    request: pb::CheckErasureRequest,
+) -> Result<pb::CheckErasureResponse, Refusal> {
+    let name = parse_name(&request.stream)?;
+    member.ensure_leader().await?;
+    let allowance = member.allowances.of(caller);
+    // The call visits all subscriptions, so a tenant runs one at a time.
+    let _turn = allowance.steps.take_for(usize::MAX).await;
+    let stream_id = request.end.map(|end| end.stream_id);
+    let stream = resolve(member, caller, Permission::Manage, &name, stream_id)?;
+    let end = check_end(member, &stream, parse_end(request.end)?)?;
+    let keys = request.keys;
+    let mut was_erased = Vec::new();
+    if !keys.is_empty() {
+        // The answer shows whether the stream has had a key.
+        caller.check(Permission::Read, &stream)?;
+        if keys.len() > ERASURE_SELECTORS_MAX {
+            return Err(bad_request(format!(
+                "a check may have at most {ERASURE_SELECTORS_MAX} keys; split a larger one"
+            )));
+        }
+        let mut digester = key_digester(member, &stream)?;
+        let erasures = stream.erasures.clone().unwrap_or_default();
+        let look_up = move || -> Vec<bool> {
+            let has_key = |key: &Bytes| erasures.has_key(&digester.digest(key));
+            keys.iter().map(has_key).collect()
+        };
+        was_erased = allowance.appends.run(look_up).await;
+    }
+    let snapshot = member.lag_snapshot().ok_or_else(|| member.not_leader())?;
+    let mut lagging = snapshot.behind(&stream, end.offset.get()).await;
+    let omitted = lagging.len().saturating_sub(LISTED_SUBSCRIPTIONS_MAX);
+    lagging.truncate(LISTED_SUBSCRIPTIONS_MAX);
+    Ok(pb::CheckErasureResponse {
+        was_erased,
+        lagging,
+        lagging_omitted: u32::try_from(omitted).unwrap_or(u32::MAX),
+    })
+}
+
+fn parse_end(end: Option<pb::Position>) -> Result<Position, Refusal> {
+    let end = end.and_then(|end| Position::try_from(end).ok());
+    end.ok_or_else(|| {
+        bad_request("an erasure needs `end`; set it to the end of the stream, from GetStream")
+    })
+}
+
+/// Returns `end` in the current epoch, if records before it can be erased now.
+fn check_end(member: &Member, stream: &Stream, end: Position) -> Result<Position, Refusal> {
+    member.view.read(|state, _| {
+        if state.drained_index().is_some() {
+            return Err(refusals::refusal(AppendRefusal::Drained));
+        }
+        in_current_epoch("the erasure's end", end, stream, state)
+    })
 }
 
 fn check_selectors(request: &pb::EraseRequest, end: u64) -> Result<(), Refusal> {

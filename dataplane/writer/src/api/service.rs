@@ -213,6 +213,16 @@ impl Writer for WriterService {
         ))
     }
 
+    async fn check_erasure(
+        &self,
+        request: Request<pb::CheckErasureRequest>,
+    ) -> Result<Response<pb::CheckErasureResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(
+            erase::check(&member, &caller, request.into_inner()).await?,
+        ))
+    }
+
     async fn list_erasures(
         &self,
         request: Request<pb::ListErasuresRequest>,

@@ -174,6 +174,20 @@ impl LagSnapshot {
         page
     }
 
+    /// Returns the subscriptions that are not known to have reached the offset `end` of a stream. It
+    /// lets other tasks run in between.
+    pub(crate) async fn behind(&self, stream: &Stream, end: u64) -> Vec<pb::LaggingSubscription> {
+        let name = stream.name.to_string();
+        let mut found = Vec::new();
+        for subscription in self.state.subscriptions("") {
+            if subscription.streams.binary_search(&name).is_ok() {
+                found.extend(self.of(subscription).behind(stream, end));
+                tokio::task::yield_now().await;
+            }
+        }
+        found
+    }
+
     fn of<'a>(&'a self, subscription: &'a Subscription) -> SubscriptionLag<'a> {
         let uid = uid(subscription);
         let mut pods = BTreeSet::new();
@@ -300,6 +314,41 @@ impl<'a> SubscriptionLag<'a> {
         stats.streams = listed.collect();
         stats.streams_omitted = count(entries - stats.streams.len());
         stats
+    }
+
+    /// Describes the subscription, unless all its shards and Pods have reached `end`.
+    fn behind(&self, stream: &'a Stream, end: u64) -> Option<pb::LaggingSubscription> {
+        let name = stream.name.as_str();
+        let visible = self.stream(name);
+        let shards = || self.subscription.shard_count().shards();
+        // Any tenant can list a stream in a subscription, but only a reader has its records.
+        if visible.is_none() && shards().all(|it| self.last_position(stream, it).is_none()) {
+            return None;
+        }
+        let mut remaining_records = Some(0);
+        let mut totals = StreamTotals::CAUGHT_UP;
+        for progress in shards().flat_map(|shard| self.progress(name, visible, shard)) {
+            if !progress.is_standby {
+                let known = progress.next_offset.zip(progress.lag);
+                let offset = known.map(|(next, lag)| next.saturating_sub(lag.records));
+                let remaining = offset.map(|offset| end.saturating_sub(offset));
+                remaining_records = max_if_known(remaining_records, remaining);
+                totals.include(&progress);
+            }
+        }
+        let causes = [
+            (visible.is_none(), "may no longer read the stream"),
+            (totals.is_halted, "halted"),
+            (self.subscription.paused, "paused"),
+            (totals.is_retrying, "retrying"),
+            (self.pushers.is_empty(), "no pusher"),
+        ];
+        let cause = causes.into_iter().find(|(applies, _)| *applies);
+        (remaining_records != Some(0)).then(|| pb::LaggingSubscription {
+            name: self.subscription.name.clone(),
+            remaining_records,
+            cause: cause.map_or("", |(_, text)| text).to_owned(),
+        })
     }
 
     /// Returns the normal wait of a record, if only archived ones are delivered.

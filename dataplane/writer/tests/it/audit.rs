@@ -45,6 +45,7 @@ const READ_ONLY: &[&str] = &[
     "Writer/StorePosition",
     "Writer/InitProducer",
     "Writer/ListCursors",
+    "Writer/CheckErasure",
     "Writer/ListErasures",
     "Admin/GetInfo",
     "Admin/GetStreamConfig",

@@ -938,7 +938,16 @@ async fn erasure_responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) 
         stream: name.into(),
         after_id: 0,
     };
+    let check = pb::CheckErasureRequest {
+        stream: name.into(),
+        end: erase.end,
+        keys: Vec::new(),
+    };
     vec![
+        (
+            "CheckErasure".into(),
+            unary_bytes(calls.check_erasure(check).await),
+        ),
         ("Erase".into(), unary_bytes(calls.erase(erase).await)),
         (
             "ListErasures".into(),

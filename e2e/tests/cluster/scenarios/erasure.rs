@@ -11,7 +11,7 @@ use super::shop::Shop;
 const GUIDE: &str = include_str!("../../../../docs/guides/erase-records.md");
 const NAMESPACE: &str = "erasure";
 
-/// A developer appoints a manager, erases one customer, and waits for the receipt.
+/// A developer appoints an eraser, erases one customer, and waits for the receipt.
 pub(crate) async fn only_a_manager_erases_a_customer(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, NAMESPACE).await?;
     let alice = CliUser::new(cluster, NAMESPACE).await?;
@@ -21,21 +21,23 @@ pub(crate) async fn only_a_manager_erases_a_customer(cluster: &Cluster) -> anyho
     system
         .kubectl(&["create", "rolebinding", NAMESPACE, role, &account])
         .await?;
-    let fill = "pyramid stream create orders
+    let fill = "pyramid stream create orders orders-parked large-orders
+                pyramid stream append large-orders milk --key customer-4711
+                pyramid stream append orders secret --header customer=4711
                 pyramid stream append orders tea milk --key customer-4711
                 pyramid stream append orders rice --key customer-17";
     alice.shell(cluster, fill).await?;
 
-    for command in GUIDE.lines().filter_map(|line| line.strip_prefix("$ ")) {
-        let asks = command.starts_with("pyramid stream erase ");
-        let answer = if asks { " --yes" } else { "" };
-        alice.shell(cluster, &format!("{command}{answer}")).await?;
+    for block in GUIDE.split("```sh\n").skip(1) {
+        let script = block.split("```").next().unwrap_or_default();
+        let script = script.replace(" --reason ", " --yes --reason ");
+        alice.shell(cluster, &format!("set -e\n{script}")).await?;
     }
     let erase = [
         "stream",
         "erase",
         "orders",
-        "--offset=2",
+        "--offset=3",
         "--reason=test",
         "--yes",
     ];
@@ -48,10 +50,14 @@ pub(crate) async fn only_a_manager_erases_a_customer(cluster: &Cluster) -> anyho
 
     let is_complete = async || {
         let list = "pyramid stream erasures orders --service-account privacy --output json";
-        let receipt: Value = serde_json::from_str(&alice.shell(cluster, list).await?)?;
+        let listed = alice.shell(cluster, list).await?;
+        let mut counts = Vec::new();
+        for line in listed.lines() {
+            counts.push(serde_json::from_str::<Value>(line)?["erased_records"].as_u64());
+        }
         let status = shop.get(&["pstr/orders"], "{.status.erasure}").await?;
         ensure!(status.is_empty(), "{status}");
-        Ok(receipt["completed_time_ms"].is_u64())
+        Ok(counts == [Some(2), Some(1)])
     };
     cluster
         .wait_for("the erasure is complete", DEADLINE, is_complete)

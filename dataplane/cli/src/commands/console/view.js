@@ -191,15 +191,8 @@ const start = (it, length) => it.value?.slice(0, length) ?? `hex ${hex(bytesOf(i
 export const preview = (record, length) => protobuf(record, length) ?? start(record, length);
 
 /** Spells a record's key as `key::format` does, for flags and the search. Returns nothing if it has none. */
-export function keyText({ key, key_base64 }) {
-  if (!key && !key_base64) return undefined;
-  try {
-    const text = key ?? new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytesOf({ value_base64: key_base64 }));
-    return text.replace(/[%+&#]|[^!-~\p{Alphabetic}\p{N}]/gu, (it) => encodeURIComponent(it));
-  } catch {
-    return atob(key_base64).replace(/[%+&#]|[^!-~]/g, (it) => `%${it.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0")}`);
-  }
-}
+export const keyText = ({ key, key_encoded }) =>
+  key_encoded ?? key?.replace(/[%+&#]|[^!-~\p{Alphabetic}\p{N}]/gu, (it) => encodeURIComponent(it));
 
 function hexDump(data) {
   const line = (_, index) => {

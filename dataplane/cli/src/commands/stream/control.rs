@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::cursor::LOST_ADVICE;
-use super::erase::{progress_json, progress_text};
+use super::erasures::{progress_json, progress_text};
 use super::permissions::{PermissionArgs, update_stream};
 use crate::admin::{PutOutcome, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};

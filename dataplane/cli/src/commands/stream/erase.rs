@@ -1,27 +1,45 @@
-//! Implements `pyramid stream erase` and `erasures`. Neither prints a key, because their output is
-//! often kept as a receipt.
+//! Implements `pyramid stream erase`.
+//!
+//! It checks all streams before it erases from any: it counts the records, waits for the
+//! subscriptions, and asks. Its standard output has no key, because it is often kept as a receipt.
 
-use std::path::PathBuf;
-use std::str::FromStr;
+mod selectors;
+mod target;
 
-use anyhow::{Context, ensure};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use clap::ArgGroup;
 use clap::builder::NonEmptyStringValueParser;
-use pyramid_client::Client;
-use pyramid_protocol::StreamName;
-use pyramid_protocol::limits::ERASURE_SELECTORS_MAX;
 use pyramid_protocol::pb::v1 as pb;
-use serde_json::{Value, json};
+use pyramid_protocol::{StreamName, key};
+use pyramid_runtime::duration;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
 
+use self::selectors::{RangeArg, parse_keys, parse_positions};
+use self::target::{KeyCounts, Target};
 use crate::backend::BackendArgs;
-use crate::connection::{explain, get_stream};
-use crate::output::{Output, confirm, format_table, format_time, pluralize, shell_quote};
-use crate::records::key;
-use crate::records::offset::OffsetArg;
+use crate::connection::ChunkArgs;
+use crate::output::{Output, confirm, ignore_closed, pluralize, print_notice, shell_quote};
+use crate::records::key::parse_flag;
 
-/// The number of keys in one request, and also of ranges. So many of the longest keys fit its size.
-const SELECTORS_PER_KIND_MAX: usize = ERASURE_SELECTORS_MAX / 2;
+const NOTHING_ERASED: &str = "nothing was erased";
+
+/// The longest `--timeout`. It can be added to any instant.
+const TIMEOUT_MAX: Duration = Duration::from_secs(u32::MAX as u64);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of streams through which a selected record is followed. Copies in further ones are
+/// reported as later records.
+const CHAIN_STREAMS_MAX: usize = 4;
+
+/// The question lists the keys if there are at most this many.
+const SHOWN_KEYS_MAX: usize = 10;
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("selectors").required(true).multiple(true)))]
@@ -30,377 +48,334 @@ Examples:
   pyramid stream erase orders --key customer-4711 --reason 'request 2027-014' --yes
   pyramid stream erase orders --offset 17 --offset 20..30 --reason 'incident 88' --yes
 
+The command counts the records, and fails if no key has any. It then waits until all subscriptions
+have reached the end of the streams, so that none misses a deletion event. It is safe to repeat.
+
 An erasure cannot be undone. The records lose their values, keys and headers, and keep their offsets
 and times. They are unreadable at once, and `pyramid stream erasures` shows when their bytes are
 gone. Later records, and copies in other streams or in databases, are not erased.")]
-pub(super) struct EraseArgs {
-    /// The name of the stream.
-    #[arg(value_name = "STREAM")]
-    name: StreamName,
+pub(super) struct Args {
+    /// The names of the streams.
+    #[arg(value_name = "STREAM", required = true)]
+    names: Vec<StreamName>,
 
     /// Erase all records that have exactly this key, which is percent-encoded. Can be repeated.
-    #[arg(long = "key", value_name = "KEY", value_parser = key::parse_flag, group = "selectors")]
+    #[arg(long = "key", value_name = "KEY", value_parser = parse_flag, group = "selectors")]
     keys: Vec<Bytes>,
 
-    /// Read keys from a file, with one percent-encoded key per line. Can be repeated.
+    /// Read keys from a file, with one percent-encoded key per line. `-` is standard input. Can be
+    /// repeated.
     #[arg(long = "file", value_name = "FILE", group = "selectors")]
-    keys_from: Vec<PathBuf>,
+    key_files: Vec<PathBuf>,
 
     /// Erase the record at this offset or position. `20..30` selects the offsets 20 to 29. Can be
     /// repeated.
     #[arg(long = "offset", value_name = "OFFSET", group = "selectors")]
     offsets: Vec<RangeArg>,
 
+    /// Erase the records that `pyramid stream read --output json` has printed to this file. Each
+    /// line needs only its `next`. `-` is standard input. Can be repeated.
+    #[arg(long = "positions", value_name = "FILE", group = "selectors")]
+    position_files: Vec<PathBuf>,
+
     /// Why the records are erased, in at most 256 bytes. It is stored and logged, so name a ticket
     /// and not the person.
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     reason: String,
 
+    /// Do not read the streams to count the records. A mistyped key is then not noticed.
+    #[arg(long)]
+    no_count: bool,
+
+    /// How long to wait for subscriptions that are behind.
+    #[arg(long, value_name = "DURATION", default_value = "1m",
+        value_parser = duration::within(Duration::ZERO..=TIMEOUT_MAX))]
+    timeout: Duration,
+
+    /// Erase at once, even if subscriptions are behind. They never get the erased records.
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+
     /// Erase without asking for confirmation.
     #[arg(long)]
     yes: bool,
+
+    #[command(flatten)]
+    chunks: ChunkArgs,
 }
 
-/// A range of at least one offset.
-#[derive(Clone, Copy, Debug)]
-struct RangeArg {
-    start: OffsetArg,
-    /// The exclusive end.
-    end: OffsetArg,
-}
-
-impl FromStr for RangeArg {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let expected =
-            "expected an offset, a position such as 4711:1:20, or a range such as 20..30";
-        let parse = |text: &str| text.parse::<OffsetArg>().ok().ok_or(expected);
-        let bounds = text.split_once("..");
-        let start = parse(bounds.map_or(text, |(start, _)| start))?;
-        let end = match bounds {
-            Some((_, end)) => parse(end)?,
-            None => OffsetArg::Offset(start.get().checked_add(1).ok_or(expected)?),
-        };
-        if end.get() <= start.get() {
-            return Err("the range is empty; its end is exclusive, so 20..21 is one record");
-        }
-        Ok(Self { start, end })
-    }
-}
-
-impl RangeArg {
-    /// Returns the offsets. Fails unless the stream's current history has reached all of them.
-    async fn resolve(
-        self,
-        client: &Client,
-        name: &StreamName,
-        info: &pb::StreamInfo,
-    ) -> anyhow::Result<pb::OffsetRange> {
-        let Self { start, end } = self;
-        ensure!(
-            end.get() <= info.next_offset,
-            "nothing was erased, because {name} has no record at offset {}; its next offset is {}",
-            end.get() - 1,
-            info.next_offset
-        );
-        let records = end.get() - start.get();
-        let start = start.in_epoch(client, name, info.epoch, records).await;
-        let end = end.in_epoch(client, name, info.epoch, 0).await;
-        Ok(pb::OffsetRange {
-            base_offset: start.resolve(info.stream_id, info.epoch)?,
-            next_offset: end.resolve(info.stream_id, info.epoch)?,
-        })
-    }
-}
-
-pub(super) async fn erase(
-    args: EraseArgs,
+pub(super) async fn run(
+    args: Args,
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let EraseArgs {
-        name,
-        mut keys,
-        keys_from,
-        offsets,
-        reason,
-        yes,
-    } = args;
-    for path in keys_from {
-        let action = || format!("read keys from {}", path.display());
-        let text = std::fs::read_to_string(&path).with_context(action)?;
-        keys.extend(parse_keys(&text).with_context(action)?);
+    let preparing = Box::pin(prepare(&args, backend));
+    let (targets, keys) = preparing.await.context(NOTHING_ERASED)?;
+    if !args.yes {
+        ask(&targets, &keys).await?;
     }
-    keys.sort_unstable();
-    keys.dedup();
-    let (target, name) = backend.resolve_stream(name).await?;
-    let access = target.access();
-    let client = target.client().await?;
-    let before = get_stream(&client, &name, access).await?;
-    let mut ranges = Vec::new();
-    for range in offsets {
-        ranges.push(range.resolve(&client, &name, &before).await?);
+    let mut later = Vec::new();
+    for target in &targets {
+        let found = target.later_records(&mut keys.clone()).await;
+        later.push(found.context(NOTHING_ERASED)?.1);
     }
-    let selection = describe_selection(&keys, &ranges);
-    let mut whole = pb::EraseRequest {
-        stream: name.to_string(),
-        end: None,
+    for (target, later_records) in targets.iter().zip(later) {
+        let name = &target.name;
+        let ids = target.erase(&keys, &args.reason).await.with_context(|| {
+            format!("the erasure stopped at {name}, so repeat the command until it succeeds")
+        })?;
+        let text = format!(
+            "erasing {} from {name}, before offset {}",
+            describe_matches(target.matches),
+            target.end
+        );
+        let json = json!({
+            "stream": name.as_str(), "ids": ids, "next_offset": target.end,
+            "matching_records": target.matches, "later_records": later_records,
+        });
+        // A closed pipe must not stop the erasure between two streams.
+        ignore_closed(output.print(&text, &json))?;
+        warn_of_later_records(name, later_records);
+    }
+    let names: Vec<_> = targets
+        .iter()
+        .map(|it| shell_quote(it.name.as_str()))
+        .collect();
+    let advice = format!(
+        "They are unreadable now, but the erasure is not complete until `pyramid stream erasures \
+         {}` shows a time under COMPLETED. Run it with the same connection options, such as the \
+         service account",
+        names.join(" ")
+    );
+    output.print_all([advice], None::<()>)
+}
+
+/// Makes all checks, and returns the streams to erase from.
+async fn prepare(args: &Args, backend: BackendArgs) -> anyhow::Result<(Vec<Target>, KeyCounts)> {
+    let (mut keys, ranges) = read_selectors(args)?;
+    let mut targets: Vec<Target> = Vec::new();
+    for name in &args.names {
+        let opening = Target::open(backend.clone(), name.clone(), args.chunks.clone());
+        let target = Box::pin(opening).await?;
+        if targets.iter().all(|it| it.name != target.name) {
+            targets.push(target);
+        }
+    }
+    assign_ranges(&mut targets, ranges).await?;
+    for unselected in targets.extract_if(.., |it| keys.is_empty() && it.ranges.is_empty()) {
+        warn_of_no_match(&unselected);
+    }
+    let mut earlier = BTreeSet::new();
+    let mut repeated = BTreeSet::new();
+    if !args.no_count {
+        for target in &mut targets {
+            target.count(&mut keys).await?;
+        }
+        // A repeated erasure finds no record either, but the Writer knows its keys.
+        let unmatched = keys.iter().filter(|it| *it.1 == 0).map(|it| it.0.clone());
+        let unmatched: Vec<_> = unmatched.collect();
+        for target in &targets {
+            let erased = target.erased_before(&unmatched).await?;
+            repeated.extend((!erased.is_empty()).then(|| target.name.clone()));
+            earlier.extend(erased);
+        }
+        check_matches(&targets, &keys, &earlier)?;
+    }
+    if args.no_wait {
+        for line in lagging_subscriptions(&targets).await? {
+            print_notice(&format!(
+                "warning: {line}, and will miss the erased records"
+            ));
+        }
+    } else {
+        wait_for_copies(&mut targets, &mut keys, args.timeout).await?;
+    }
+    for target in targets.iter().filter(|it| it.ranges.is_empty()) {
+        if target.matches == Some(0) && !repeated.contains(&target.name) {
+            warn_of_no_match(target);
+        }
+    }
+    Ok((targets, keys))
+}
+
+fn warn_of_no_match(target: &Target) {
+    print_notice(&format!("warning: no record of {} matches", target.name));
+}
+
+fn read_selectors(args: &Args) -> anyhow::Result<(KeyCounts, Vec<RangeArg>)> {
+    let mut keys = args.keys.clone();
+    for path in &args.key_files {
+        keys.extend(parse_file(path, parse_keys)?);
+    }
+    let mut ranges = args.offsets.clone();
+    for path in &args.position_files {
+        ranges.extend(parse_file(path, parse_positions)?);
+    }
+    let whole = pb::EraseRequest {
         keys,
-        ranges,
-        reason,
+        reason: args.reason.clone(),
+        ..Default::default()
     };
     // The Writer would store the reason with each part that lacks that key.
     ensure!(
         !whole.has_key_in_reason(),
-        "nothing was erased, because the reason contains one of the keys; it is stored and logged, \
-         so refer to a ticket instead"
+        "the reason contains one of the keys; it is stored and logged, so refer to a ticket instead"
     );
-    if !yes {
-        confirm(&format!("Permanently erase {selection} from {name}?")).await?;
+    Ok((whole.keys.into_iter().map(|key| (key, 0)).collect(), ranges))
+}
+
+fn parse_file<T>(path: &Path, parse: fn(&str) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let (text, source) = if path == Path::new("-") {
+        let text = std::io::read_to_string(std::io::stdin());
+        (text, "standard input".to_owned())
+    } else {
+        (std::fs::read_to_string(path), path.display().to_string())
+    };
+    let action = || format!("read {source}");
+    parse(&text.with_context(action)?).with_context(action)
+}
+
+/// Gives each range to the stream that it belongs to.
+async fn assign_ranges(targets: &mut [Target], ranges: Vec<RangeArg>) -> anyhow::Result<()> {
+    if let [only] = targets {
+        return only.select(ranges).await;
     }
-    // The keys may have got more records while the question was open.
-    let end = end_in_same_history(&before, &get_stream(&client, &name, access).await?)?;
-    whole.end = Some(end);
-    let mut ids = Vec::new();
-    for request in split(whole) {
-        match client.erase(request).await {
-            Ok(response) => ids.push(response.id),
-            Err(error) if ids.is_empty() => return Err(explain(&name, access, error)),
-            Err(error) => {
-                let advice = "only some of the records were erased, so repeat the command";
-                return Err(explain(&name, access, error).context(advice));
+    for range in &ranges {
+        let id = range.stream_id().context(
+            "an offset does not name its stream; with several streams, pass a position such as \
+             4711:1:20",
+        )?;
+        ensure!(
+            targets.iter().filter(|it| it.stream_id() == id).count() == 1,
+            "a position has the stream id {id}, which is not that of exactly one of the streams; \
+             name its stream, or search again if that was recreated"
+        );
+    }
+    for target in targets {
+        let id = Some(target.stream_id());
+        let own = ranges.iter().copied().filter(|it| it.stream_id() == id);
+        target.select(own.collect()).await?;
+    }
+    Ok(())
+}
+
+/// Names the keys without a record, and fails if nothing suggests that the selection is right.
+/// `earlier` has the keys of earlier erasures.
+fn check_matches(
+    targets: &[Target],
+    keys: &KeyCounts,
+    earlier: &BTreeSet<Bytes>,
+) -> anyhow::Result<()> {
+    for (key, _) in keys.iter().filter(|it| *it.1 == 0) {
+        let text = key::format(key);
+        print_notice(&if earlier.contains(key) {
+            format!("no record has the key {text}, which an earlier erasure has named")
+        } else {
+            format!("warning: no record has the key {text}")
+        });
+    }
+    // An offset is known to exist, even if its record is erased or trimmed.
+    let is_found = |it: &Target| it.matches != Some(0) || !it.ranges.is_empty();
+    let names: Vec<_> = targets.iter().map(|it| it.name.as_str()).collect();
+    ensure!(
+        targets.iter().any(is_found) || !earlier.is_empty(),
+        "no record of {} matches; check the keys and the streams, or pass --no-count if the records \
+         may be trimmed",
+        names.join(", ")
+    );
+    Ok(())
+}
+
+/// Waits for the subscriptions. While they catch up, they may relay or park selected records into
+/// another of the streams. Its end then moves, and its own subscriptions are awaited in turn.
+async fn wait_for_copies(
+    targets: &mut [Target],
+    keys: &mut KeyCounts,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    wait_for_subscriptions(targets, timeout).await?;
+    for _ in 1..targets.len().min(CHAIN_STREAMS_MAX) {
+        let mut has_moved = false;
+        for target in &mut *targets {
+            let (offsets, found) = target.later_records(keys).await?;
+            if found != Some(0) {
+                target.end = offsets.end;
+                target.matches = target.matches.zip(found).map(|(old, new)| old + new);
+                has_moved = true;
             }
         }
+        if !has_moved {
+            break;
+        }
+        wait_for_subscriptions(targets, timeout).await?;
     }
-    let text = format!(
-        "erasing {selection} from {name}, before offset {}. They are unreadable now, but the \
-         erasure is not complete until `pyramid stream erasures {}` shows a time under COMPLETED. \
-         Run it with the same connection options, such as the service account",
-        end.offset,
-        shell_quote(name.as_str())
-    );
-    let json = json!({ "stream": name.as_str(), "ids": ids, "next_offset": end.offset });
-    output.print(&text, &json)
+    Ok(())
 }
 
-/// Parses one key per line. A key with a stray character would silently erase nothing.
-fn parse_keys(text: &str) -> anyhow::Result<Vec<Bytes>> {
-    let mut keys = Vec::new();
-    for (number, line) in (1_u64..).zip(text.lines()) {
-        let line = line.trim_start_matches('\u{feff}');
-        ensure!(
-            line == line.trim() && !line.contains(char::is_control),
-            "line {number} has a control character, or a space at one end; remove it, or \
-             percent-encode it"
-        );
-        ensure!(
-            !line.starts_with('"'),
-            "line {number} is quoted, as in JSON or CSV; remove the quotes, or write %22 if the \
-             key has them"
-        );
-        if !line.is_empty() {
-            keys.push(key::parse_flag(line).with_context(|| format!("line {number}"))?);
+async fn wait_for_subscriptions(targets: &[Target], timeout: Duration) -> anyhow::Result<()> {
+    let deadline = Instant::now() + timeout;
+    let mut is_first = true;
+    loop {
+        let lagging = lagging_subscriptions(targets).await?;
+        if lagging.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            bail!(
+                "{}; let them catch up or delete them, and repeat the command, or pass --no-wait to \
+                 erase records that they have not got, such as a deletion event",
+                lagging.join(", ")
+            );
+        }
+        if std::mem::take(&mut is_first) {
+            for line in lagging {
+                print_notice(&format!("waiting, because {line}"));
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn lagging_subscriptions(targets: &[Target]) -> anyhow::Result<Vec<String>> {
+    let mut lines = Vec::new();
+    // Without a readable match, a subscription has nothing to miss. So none blocks a repetition.
+    for target in targets.iter().filter(|it| it.matches != Some(0)) {
+        lines.extend(target.lagging_subscriptions().await?);
+    }
+    Ok(lines)
+}
+
+async fn ask(targets: &[Target], keys: &KeyCounts) -> anyhow::Result<()> {
+    let total: Option<u64> = targets.iter().map(|it| it.matches).sum();
+    if keys.len() <= SHOWN_KEYS_MAX {
+        for (key, count) in keys {
+            let matches = describe_matches(total.and(Some(*count)));
+            print_notice(&format!("key {}: {matches}", key::format(key)));
         }
     }
-    ensure!(!keys.is_empty(), "the file has no keys");
-    Ok(keys)
-}
-
-fn describe_selection(keys: &[Bytes], ranges: &[pb::OffsetRange]) -> String {
-    let mut parts = Vec::new();
-    if !keys.is_empty() {
-        parts.push(format!("of {}", pluralize(keys.len() as u64, "key")));
+    for target in targets {
+        let matches = describe_matches(target.matches);
+        print_notice(&format!("stream {}: {matches}", target.name));
     }
-    let lens = ranges.iter().map(|it| it.next_offset - it.base_offset);
-    if let count @ 1.. = lens.fold(0, u64::saturating_add) {
-        parts.push(format!("at {}", pluralize(count, "offset")));
-    }
-    format!("the records {}", parts.join(" and "))
+    let streams = pluralize(targets.len() as u64, "stream");
+    let matches = describe_matches(total);
+    confirm(&format!("Permanently erase {matches} from {streams}?")).await
 }
 
-/// Returns the end of the stream, unless its offsets may now belong to other records.
-fn end_in_same_history(
-    before: &pb::StreamInfo,
-    now: &pb::StreamInfo,
-) -> anyhow::Result<pb::Position> {
-    ensure!(
-        now.stream_id == before.stream_id && now.epoch == before.epoch,
-        "nothing was erased, because the stream was just recreated or recovered; check its \
-         records, and run the command again"
-    );
-    Ok(pb::Position {
-        stream_id: now.stream_id,
-        epoch: now.epoch,
-        offset: now.next_offset,
-    })
-}
-
-/// Divides a request into ones that are within the Writer's limits.
-fn split(mut whole: pb::EraseRequest) -> Vec<pb::EraseRequest> {
-    let mut keys = std::mem::take(&mut whole.keys).into_iter();
-    let mut ranges = std::mem::take(&mut whole.ranges).into_iter();
-    let count = keys
-        .len()
-        .max(ranges.len())
-        .div_ceil(SELECTORS_PER_KIND_MAX);
-    (0..count)
-        .map(|_| pb::EraseRequest {
-            keys: keys.by_ref().take(SELECTORS_PER_KIND_MAX).collect(),
-            ranges: ranges.by_ref().take(SELECTORS_PER_KIND_MAX).collect(),
-            ..whole.clone()
-        })
-        .collect()
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  pyramid stream erasures orders
-
-An erasure is complete once no byte of its records is left in the object store or in a replica's
-files. The list has all pending erasures and the last 1,000 complete ones.")]
-pub(super) struct ListArgs {
-    /// The name of the stream.
-    #[arg(value_name = "STREAM")]
-    name: StreamName,
-}
-
-pub(super) async fn list(
-    args: ListArgs,
-    backend: BackendArgs,
-    output: &mut Output,
-) -> anyhow::Result<()> {
-    let (target, name) = backend.resolve_stream(args.name).await?;
-    let access = target.access();
-    let client = target.client().await?;
-    let erasures = client
-        .list_erasures(name.as_str())
-        .await
-        .map_err(|error| explain(&name, access, error))?;
-    let progress = get_stream(&client, &name, access).await?.erasure;
-    let heading = ["ID", "REQUESTED", "COMPLETED", "REASON", "END"];
-    let rows: Vec<_> = erasures.iter().map(receipt_row).collect();
-    let mut lines = format_table(4, &heading, &rows);
-    if let Some(progress) = &progress {
-        lines.extend([String::new(), progress_text(progress)]);
-    }
-    output.print_all(lines, erasures.iter().map(receipt_json))
-}
-
-fn receipt_row(erasure: &pb::Erasure) -> Vec<String> {
-    let end = erasure.end.unwrap_or_default();
-    let completed = erasure.completed_time_ms.map(format_time);
-    vec![
-        erasure.id.to_string(),
-        format_time(erasure.requested_time_ms),
-        completed.unwrap_or_else(|| "pending".to_owned()),
-        erasure.reason.clone(),
-        format!("{}:{}:{}", end.stream_id, end.epoch, end.offset),
-    ]
-}
-
-fn receipt_json(erasure: &pb::Erasure) -> Value {
-    let end = erasure.end.unwrap_or_default();
-    json!({
-        "id": erasure.id,
-        "stream_id": end.stream_id,
-        "epoch": end.epoch,
-        "next_offset": end.offset,
-        "reason": erasure.reason,
-        "requested_time_ms": erasure.requested_time_ms,
-        "completed_time_ms": erasure.completed_time_ms,
-    })
-}
-
-pub(super) fn progress_text(progress: &pb::ErasureProgress) -> String {
-    format!(
-        "{}{} pending, {} to scan: {}",
-        if progress.overdue { "OVERDUE: " } else { "" },
-        pluralize(progress.pending_count, "request"),
-        pluralize(progress.unscanned_records, "record"),
-        progress.message
+fn describe_matches(count: Option<u64>) -> String {
+    count.map_or_else(
+        || "an unknown number of records".to_owned(),
+        |count| pluralize(count, "record"),
     )
 }
 
-pub(super) fn progress_json(progress: &pb::ErasureProgress) -> Value {
-    json!({
-        "pending_count": progress.pending_count,
-        "unscanned_records": progress.unscanned_records,
-        "message": progress.message,
-        "overdue": progress.overdue,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use prost::Message as _;
-    use pyramid_protocol::limits::{
-        ERASURE_REASON_BYTES_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX, STREAM_NAME_BYTES_MAX,
+fn warn_of_later_records(stream: &StreamName, count: Option<u64>) {
+    let records = match count {
+        Some(0) => return,
+        Some(count) => format!("{} with these keys", pluralize(count, "more record")),
+        None => "more records, which may have these keys,".to_owned(),
     };
-
-    use super::*;
-
-    #[test]
-    fn range_has_an_exclusive_end_and_is_never_open() {
-        let parse = |text: &str| {
-            let range = text.parse::<RangeArg>().ok()?;
-            Some(range.start.get()..range.end.get())
-        };
-        for text in ["7", "7..8", "4711:1:7", "4711:1:7..4711:1:8"] {
-            assert_eq!(parse(text), Some(7..8), "{text}");
-        }
-        for text in ["", "7..7", "8..7", "7..", "..7", "7..=8", "7-8"] {
-            assert_eq!(parse(text), None, "{text}");
-        }
-        assert_eq!(parse(&u64::MAX.to_string()), None);
-    }
-
-    #[test]
-    fn stray_characters_never_become_part_of_a_key() {
-        let keys = parse_keys("\u{feff}ann\r\n\nb b%20\neve").unwrap();
-        assert_eq!(keys, ["ann", "b b ", "eve"]);
-        for text in ["", "\n", "ann \n", "ann\t17", "ann\rbob", "ann%", "\"ann\""] {
-            let error = format!("{:#}", parse_keys(text).unwrap_err());
-            assert!(!error.contains("ann"), "{error}");
-        }
-    }
-
-    #[test]
-    fn end_may_move_only_within_one_history() {
-        let info = |stream_id, epoch, next_offset| pb::StreamInfo {
-            stream_id,
-            epoch,
-            next_offset,
-            ..pb::StreamInfo::default()
-        };
-        let ends = [info(1, 0, 9), info(2, 0, 9), info(1, 1, 9)]
-            .map(|now| Some(end_in_same_history(&info(1, 0, 5), &now).ok()?.offset));
-        assert_eq!(ends, [Some(9), None, None]);
-    }
-
-    #[test]
-    fn largest_requests_are_within_the_limits() {
-        let range = pb::OffsetRange {
-            base_offset: u64::MAX - 1,
-            next_offset: u64::MAX,
-        };
-        let request = |key_count, range_count| pb::EraseRequest {
-            stream: "s".repeat(STREAM_NAME_BYTES_MAX),
-            end: Some(pb::Position {
-                stream_id: u64::MAX,
-                epoch: u64::MAX,
-                offset: u64::MAX,
-            }),
-            keys: vec![Bytes::from(vec![b'k'; KEY_BYTES_MAX]); key_count],
-            ranges: vec![range; range_count],
-            reason: "r".repeat(ERASURE_REASON_BYTES_MAX),
-        };
-        let max = SELECTORS_PER_KIND_MAX;
-        let full = || request(max, max);
-        assert!(full().encoded_len() <= REQUEST_BYTES_MAX);
-        assert_eq!(split(full()), [full()]);
-        assert_eq!(split(request(max + 1, max)), [full(), request(1, 0)]);
-        assert_eq!(split(request(max, max + 1)), [full(), request(0, 1)]);
-    }
+    print_notice(&format!(
+        "warning: {stream} got {records} while the command ran; they are not erased, so repeat it"
+    ));
 }

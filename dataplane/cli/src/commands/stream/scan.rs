@@ -1,4 +1,4 @@
-//! Reads a stream for `pyramid stream read`, and reports progress and lost connections.
+//! Reads a stream for `pyramid stream read` and `erase`, and reports progress and lost connections.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, anyhow};
 use futures::StreamExt;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader};
-use pyramid_protocol::pb::v1::{Reason, refusal};
+use pyramid_protocol::pb::v1::{self as pb, Reason, refusal};
 use pyramid_protocol::{Batch, Offset, Position, StreamName};
 
 use crate::connection::{AccessMethod, explain_refusal};
@@ -152,7 +152,17 @@ impl Scanner {
     pub(super) async fn scan(
         &mut self,
         selection: &mut Selection,
+        output: Option<&mut Output>,
+    ) -> anyhow::Result<()> {
+        self.visit(selection, output, |_, _| {}).await
+    }
+
+    /// Works like [`Self::scan`], and also passes each selected record to `visitor`.
+    pub(super) async fn visit(
+        &mut self,
+        selection: &mut Selection,
         mut output: Option<&mut Output>,
+        mut visitor: impl FnMut(Offset, &pb::Record),
     ) -> anyhow::Result<()> {
         let follow = self.options.follow;
         let give_up_after = (!follow).then_some(DISCONNECT_TIMEOUT);
@@ -192,7 +202,8 @@ impl Scanner {
                 ReadEvent::Batches(batches) => {
                     for batch in &batches.batches {
                         let hide_progress = || drop(progress.take_if(|_| !is_file));
-                        self.scan_batch(batch, selection, output.as_deref_mut(), hide_progress)?;
+                        let printer = output.as_deref_mut();
+                        self.scan_batch(batch, selection, printer, &mut visitor, hide_progress)?;
                         let unread = self.unread_records(selection);
                         if unread == 0 {
                             progress = None;
@@ -227,14 +238,17 @@ impl Scanner {
         batch: &Batch,
         selection: &mut Selection,
         mut output: Option<&mut Output>,
+        visitor: &mut impl FnMut(Offset, &pb::Record),
         mut before_print: impl FnMut(),
     ) -> anyhow::Result<()> {
         for record in batch.iter() {
             let (offset, record) = record?;
             self.silent_records += 1;
-            if selection.admit(offset, batch.append_time_ms, &record)
-                && let Some(output) = &mut output
-            {
+            if !selection.admit(offset, batch.append_time_ms, &record) {
+                continue;
+            }
+            visitor(offset, &record);
+            if let Some(output) = &mut output {
                 before_print();
                 print_record(self.start, offset, batch.append_time_ms, &record, output)?;
                 self.silent_records = 0;

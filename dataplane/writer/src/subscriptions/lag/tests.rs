@@ -823,6 +823,38 @@ async fn vanished_pod_makes_a_broadcast_lag_unknown() {
     assert_eq!(shown(&log, "uid"), caught_up);
 }
 
+#[tokio::test]
+async fn subscription_is_behind_until_every_shard_is_known_to_be_there() {
+    let mut log = ten_records();
+    let sharded = Subscription {
+        shards: 2,
+        ..declaration("s", &["orders"])
+    };
+    let latest = Subscription {
+        start_from: StartFrom::Latest.into(),
+        paused: true,
+        ..declaration("latest", &["orders"])
+    };
+    let stranger = declaration("other/s", &["orders"]);
+    for subscription in [sharded, latest, stranger, declaration("t", &["tea"])] {
+        declare(&mut log, subscription);
+    }
+    let behind = async |attached: &[Pusher], end| {
+        let stream = log.state.stream_by_name(&"orders".parse().unwrap());
+        let found = snapshot(&log, attached).behind(stream.unwrap(), end).await;
+        let describe = |it: &pb::LaggingSubscription| {
+            format!("{} {:?} {}", it.name, it.remaining_records, it.cause)
+        };
+        found.iter().map(describe).collect::<Vec<_>>()
+    };
+    let unknown = "latest None paused";
+    assert_eq!(behind(&[], 8).await, [unknown, "s Some(8) no pusher"]);
+    let reports = [of_shard(0, 2, at(10)), of_shard(1, 2, at(7))];
+    let attached = [pusher("s", "p", reports)];
+    assert_eq!(behind(&attached, 8).await, [unknown, "s Some(1) "]);
+    assert_eq!(behind(&attached, 7).await, [unknown]);
+}
+
 fn of_shard(index: u32, count: u32, report: pb::StreamReport) -> pb::StreamReport {
     pb::StreamReport {
         shard: Some(pb::Shard { index, count }),
