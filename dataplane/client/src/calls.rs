@@ -5,10 +5,10 @@ use std::time::Duration;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use tokio::time::{Instant, sleep_until};
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use crate::connection::{Client, Error};
+use crate::history::WriterChannel;
 use crate::retry::Retry;
 
 /// The timeout for one attempt, so that a hung replica does not use up the whole call timeout.
@@ -268,7 +268,7 @@ impl Client {
     /// Retries a call until it succeeds, fails permanently or times out.
     async fn call<R: Clone, T, F, Fut>(&self, request: R, attempt: F) -> Result<T, Error>
     where
-        F: Fn(WriterClient<Channel>, R) -> Fut,
+        F: Fn(WriterClient<WriterChannel>, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         self.call_with(true, request, attempt).await
@@ -282,7 +282,7 @@ impl Client {
         attempt: F,
     ) -> Result<T, Error>
     where
-        F: Fn(WriterClient<Channel>, R) -> Fut,
+        F: Fn(WriterClient<WriterChannel>, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + self.call_timeout();

@@ -10,8 +10,8 @@ use pyramid_runtime::net::{self, Connect};
 use pyramid_runtime::{Entropy, SystemEntropy};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
+use crate::history::{KnownHistories, WriterChannel};
 use crate::replicas::{AddressError, Replica, ReplicaSet, Transport};
 
 /// The default time for which a unary call is retried.
@@ -143,6 +143,7 @@ impl Client {
         let transport = Transport {
             connect: Arc::clone(&options.connect),
             entropy: Arc::clone(&options.entropy),
+            histories: KnownHistories::default(),
         };
         let replicas = ReplicaSet::new(transport, &options.addresses);
         let replicas = Arc::new(replicas?);
@@ -212,19 +213,19 @@ impl Client {
 impl ReplicaHandle {
     /// Returns the gRPC client for this replica.
     #[must_use]
-    pub fn grpc_client(&self) -> WriterClient<Channel> {
+    pub fn grpc_client(&self) -> WriterClient<WriterChannel> {
         self.replica.grpc_client.clone()
     }
 
     /// Returns the gRPC client for appends, which have a connection of their own.
-    pub(crate) async fn append_client(&self) -> Result<WriterClient<Channel>, Refusal> {
+    pub(crate) async fn append_client(&self) -> Result<WriterClient<WriterChannel>, Refusal> {
         // An append that a hung follower has received would end with an unknown outcome.
         self.check_guess().await?;
         Ok(self.replica.append_client.clone())
     }
 
     /// Returns the gRPC client for reads, which have a connection of their own.
-    pub(crate) async fn read_client(&self) -> Result<WriterClient<Channel>, Refusal> {
+    pub(crate) async fn read_client(&self) -> Result<WriterClient<WriterChannel>, Refusal> {
         // TLS handshakes are most of the cost of a crowded Writer's failover.
         if self.client.shared.replicas.is_crowded() {
             self.check_guess().await?;

@@ -72,6 +72,7 @@ pub mod connection;
 pub mod fake_network;
 #[cfg(feature = "testing")]
 pub mod fake_writer;
+pub mod history;
 mod prefetch;
 pub mod producer;
 pub mod read;

@@ -31,8 +31,8 @@ use pyramid_runtime::net::{self, Connect};
 use pyramid_runtime::{Backoff, Entropy};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
 
+use crate::history::{KnownHistories, WriterChannel};
 use crate::redial::Redial;
 
 /// The maximum number of replicas that are remembered besides the configured ones: the members,
@@ -66,6 +66,7 @@ const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Transport {
     pub(crate) connect: Arc<dyn Connect>,
     pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) histories: KnownHistories,
 }
 
 /// One replica of a Writer.
@@ -73,9 +74,9 @@ pub(crate) struct Transport {
 pub(crate) struct Replica {
     pub(crate) address: String,
     /// The connection for calls without records, which therefore never wait behind any.
-    pub(crate) grpc_client: WriterClient<Channel>,
-    pub(crate) append_client: WriterClient<Channel>,
-    pub(crate) read_client: WriterClient<Channel>,
+    pub(crate) grpc_client: WriterClient<WriterChannel>,
+    pub(crate) append_client: WriterClient<WriterChannel>,
+    pub(crate) read_client: WriterClient<WriterChannel>,
     /// Cancels the open calls to this replica. Each call holds a receiver.
     cancel_calls: watch::Sender<()>,
     probe: Mutex<ProbeResult>,
@@ -103,7 +104,8 @@ impl Replica {
                 Arc::clone(&transport.entropy),
             );
             let channel = net::channel_with_pings(Arc::new(redial), address, PING_INTERVAL);
-            let client = WriterClient::new(channel.ok()?)
+            let channel = WriterChannel::new(channel.ok()?, transport.histories.clone());
+            let client = WriterClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
             Some(client)

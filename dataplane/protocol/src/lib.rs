@@ -45,6 +45,7 @@ pub mod erasure;
 mod exit_code;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+mod history;
 pub mod json;
 pub mod key;
 pub mod limits;

@@ -4,6 +4,7 @@
 //! or if an epoch wrote it that is no ancestor. Offsets decide that, because the log indexes of two
 //! histories overlap. Abandoned records are kept until their epoch is discarded.
 
+use pyramid_protocol::pb::v1::History;
 use pyramid_protocol::{Offset, StreamId};
 
 use super::control::{Result, invalid};
@@ -40,6 +41,20 @@ impl State {
         successor.map(|it| it.abandoned_index)
     }
 
+    /// Returns whether this history has the erasure that `epoch` has logged for a stream at `index`.
+    #[must_use]
+    pub fn includes_erasure(&self, id: StreamId, epoch: u64, index: u64) -> bool {
+        let Some(erasures) = self.stream(id).and_then(|it| it.erasures.as_ref()) else {
+            return false;
+        };
+        let end = self.abandoned_index(epoch).unwrap_or(self.next_index());
+        let mut rebuilt = self.rebuilt_epochs.iter();
+        index < end
+            || rebuilt.any(|it| it.epoch == epoch && index < it.next_index)
+            // A recovery adopts erasures from beyond a gap in the log.
+            || erasures.receipts().any(|it| (it.epoch, it.id) == (epoch, index))
+    }
+
     /// Returns whether an object must be kept whose records `epoch` wrote up to the offset `next`.
     #[must_use]
     pub fn keeps_abandoned(&self, epoch: u64, id: StreamId, next: Offset) -> bool {
@@ -55,6 +70,13 @@ impl State {
         self.discarded_epochs.contains(&epoch)
     }
 
+    /// Returns what clients are told about this history.
+    #[must_use]
+    pub fn history(&self) -> History {
+        let replaced = self.lineage().chain(self.discarded_epochs.iter().copied());
+        History::new(&self.cluster_id.unwrap_or_default(), self.epoch, replaced)
+    }
+
     pub(super) fn discard_epoch(&mut self, epoch: u64) -> Result {
         if epoch == self.epoch {
             return Err(invalid(
@@ -68,8 +90,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::pb::stored::v1::DiscardEpoch;
     use pyramid_protocol::pb::stored::v1::command::Command;
+    use pyramid_protocol::pb::stored::v1::{DiscardEpoch, Erase, RebuiltEpoch};
 
     use super::*;
     use crate::fixture::{ORDERS, TestLog, delete, epoch, id, op};
@@ -115,6 +137,34 @@ mod tests {
             indexes,
             [Some(state.epoch_starts()[0].index), None, Some(0)]
         );
+    }
+
+    #[test]
+    fn erasures_of_siblings_and_after_the_fork_are_foreign() {
+        let mut log = recovered();
+        let includes =
+            |state: &State, epoch, index| state.includes_erasure(id(ORDERS), epoch, index);
+        assert!(!includes(&log.state, 0, 1), "the stream has no erasure");
+        log.command(Command::Erase(Erase {
+            stream_id: ORDERS,
+            epoch: epoch(1),
+            next_offset: 1,
+            key_digests: vec![vec![1_u8; 16].into()],
+            ..Erase::default()
+        }));
+        let fork = log.state.abandoned_index(0).unwrap();
+        let next = log.state.next_index();
+        let mut image = log.state.to_image();
+        image.rebuilt_epochs.push(RebuiltEpoch {
+            epoch: 7,
+            next_index: 2,
+        });
+        let state = State::from_image(image).unwrap();
+        for (epoch, end) in [(0, fork), (epoch(1), next), (7, 2)] {
+            let found = [end - 1, end].map(|index| includes(&state, epoch, index));
+            assert_eq!(found, [true, false], "{epoch}");
+        }
+        assert!(!includes(&state, epoch(1) + 1, 1));
     }
 
     #[test]

@@ -187,6 +187,7 @@ impl State {
             losses: Vec::new(),
             erasures: None,
             has_lost_positions: false,
+            repaired_ms: 0,
         });
         *change = Some(StateChange::StreamCreated {
             stream_id: id,

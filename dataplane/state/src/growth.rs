@@ -327,6 +327,19 @@ mod tests {
     }
 
     #[test]
+    fn each_recovery_adds_to_a_stream() {
+        let mut log = TestLog::with_orders(1);
+        log.start_epoch(crate::fixture::epoch(1));
+        log.start_epoch(crate::fixture::epoch(2));
+        let restored = State::decode(&log.state.encode()).unwrap();
+        let sizes = [&log.state, &restored].map(State::memory_bytes);
+        assert_eq!(
+            sizes,
+            [STREAM_BYTES + 2 * crate::size::SAFE_OFFSET_BYTES; 2]
+        );
+    }
+
+    #[test]
     fn trimming_and_deleting_release_memory() {
         let mut log = TestLog::with_orders(1);
         log.command(key_stored(ORDERS, 3));

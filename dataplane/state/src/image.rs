@@ -244,6 +244,7 @@ impl State {
             retired_kek_ids: self.retired_kek_ids.iter().cloned().collect(),
             keys_changed_index: self.keys_changed_index,
             epoch_starts: self.epoch_starts.to_vec(),
+            rebuilt_epochs: self.rebuilt_epochs.to_vec(),
             drained_index: self.drained_index,
             drained_since_index: self.drained_since_index,
             swept_after: self.swept_after.clone(),
@@ -337,6 +338,7 @@ impl State {
             retired_kek_ids: Arc::new(image.retired_kek_ids.into_iter().collect()),
             keys_changed_index: image.keys_changed_index,
             epoch_starts: Arc::new(image.epoch_starts),
+            rebuilt_epochs: Arc::new(image.rebuilt_epochs),
             drained_index: image.drained_index,
             drained_since_index: image.drained_since_index,
             swept_after: image.swept_after,
@@ -538,6 +540,7 @@ impl Stream {
             has_lost_cursors: false,
             erasures: None,
             has_lost_positions: false,
+            repaired_ms: self.repaired_ms,
             created_epoch: self.created_epoch,
             created_index: self.created_index,
             replaced_key_r: self.replaced_key_r,
@@ -600,6 +603,7 @@ impl Stream {
             losses: image.losses,
             erasures: erasures.transpose().map_err(invalid)?.map(Arc::new),
             has_lost_positions: image.has_lost_positions,
+            repaired_ms: image.repaired_ms,
         };
         check(are_ordered(&stream.losses), || {
             "losses are not sorted".into()

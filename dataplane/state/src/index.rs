@@ -154,6 +154,9 @@ impl State {
         }
         self.resize(stream.id, |stream| {
             stream.index_revision = stream.index_revision.wrapping_add(1);
+            if command.is_repair {
+                stream.repaired_ms = running_ms;
+            }
             if command.is_repair
                 && let Some(erasures) = &mut stream.erasures
             {

@@ -6,7 +6,7 @@ use pyramid_protocol::limits::{
 };
 use pyramid_protocol::pb::stored::v1::{StreamPermissions, Subscription};
 
-/// The memory of a stream with its names, keys and garbage ranges, without permissions, chunks and producers.
+/// The memory of a stream with its names, first key generation and garbage ranges, without permissions, chunks and producers.
 pub(super) const STREAM_BYTES: usize = 3_000;
 
 /// The memory of a reference to a chunk or to an index page.
@@ -24,6 +24,9 @@ pub(super) const TOMBSTONE_BYTES: usize = 16;
 /// The memory of a cursor without its name. It has room for the longest value and a usual owner, so
 /// that moves never add to it.
 pub(super) const CURSOR_BYTES: usize = 384 + CURSOR_VALUE_BYTES_MAX;
+
+/// The memory of the safe offset that a recovery adds to a stream, with the spare capacity of its list.
+pub(super) const SAFE_OFFSET_BYTES: usize = 32;
 
 /// The memory of a range of lost offsets, with the spare capacity of its list.
 pub(super) const LOSS_BYTES: usize = 48;

@@ -17,7 +17,7 @@ use super::erasures::Erasures;
 use super::extents::Extents;
 use super::id_ranges::IdRanges;
 use super::producers::Producers;
-use super::size::{LOSS_BYTES, STREAM_BYTES, permissions_bytes, producer_bytes};
+use super::size::{LOSS_BYTES, SAFE_OFFSET_BYTES, STREAM_BYTES, permissions_bytes, producer_bytes};
 use super::tenant::{Ledger, Tenant};
 
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
@@ -97,6 +97,8 @@ pub struct Stream {
     pub erasures: Option<Arc<Erasures>>,
     /// Whether the stream was rebuilt without the positions of at-least-once subscriptions.
     pub has_lost_positions: bool,
+    /// The running time in milliseconds at which lost objects were last replaced, or 0.
+    pub repaired_ms: u64,
 }
 
 impl Stream {
@@ -109,6 +111,7 @@ impl Stream {
                 .saturating_sub(WRAPPED_KEY_LEN)
             + permissions_bytes(&self.permissions)
             + self.losses.len() * LOSS_BYTES
+            + self.safe_offsets.len() * SAFE_OFFSET_BYTES
             + self.erasures.as_deref().map_or(0, Erasures::memory_bytes)
             + self.producers.memory_bytes()
             + self.cursors.owners().total();

@@ -1,7 +1,7 @@
 //! A chunk stores consecutive batches of one stream, compressed, encrypted and authenticated.
 //!
 //! ```text
-//! header (256) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
+//! header (272) │ frame table (80 a frame) │ MAC (32) │ ciphertext of the frames
 //! ```
 //!
 //! [`ChunkHeader`] documents the header, and `frame.rs` documents the table, the frames and the
@@ -41,8 +41,8 @@ pub use self::{
     },
     format::{
         ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DIGEST_UNKNOWN, DamagedError,
-        DigestChain, Digests, FRAMES_MAX, Frame, HEAD_LEN_MAX, HEADER_LEN, PLAIN_BYTES_MAX,
-        READABLE_VERSIONS, VERSION, newer_version, outline,
+        DigestChain, Digests, ErasureOrigin, FRAMES_MAX, Frame, HEAD_LEN_MAX, HEADER_LEN,
+        PLAIN_BYTES_MAX, READABLE_VERSIONS, VERSION, newer_version, outline,
     },
     reader::{
         ChunkReader, FRAMES_AHEAD_MAX, FrameThreads, LocateError, ReadError, StartPosition,

@@ -10,6 +10,7 @@ mod connections;
 mod cursors;
 mod erase;
 mod frames;
+mod history;
 mod limits;
 pub mod ports;
 mod positions;

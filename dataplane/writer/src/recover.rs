@@ -379,7 +379,11 @@ fn new_scanner(
 }
 
 async fn read_history(scanner: &BucketScanner, options: Options) -> Result<History, Error> {
-    let owners = Owners::read(&scanner.chunks).await;
+    let owners = if options.epoch.is_some() {
+        Box::pin(Owners::read(&scanner.chunks)).await
+    } else {
+        Box::pin(Owners::read_recent(&scanner.chunks)).await
+    };
     let owners = owners.map_err(Error::OwnerFile)?;
     let Some(token) = options.drain else {
         return History::choose(owners, options.epoch);

@@ -20,12 +20,13 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 # All integers are little endian.
-CHUNK_HEADER = struct.Struct("<8sHHI 16sQ QQQ II QI BBH QQQQ 40s 32s32s 32s")
+CHUNK_HEADER = struct.Struct("<8sHHI 16sQ QQQ II QI BBH QQQQ 40s 32s32s QQ 32s")
 ChunkHeader = namedtuple(
     "ChunkHeader",
     "magic version header_len key_generation cluster_id epoch stream_id base_offset"
     " next_offset batch_count frame_count intent generation codec cipher flags first_time_ms"
-    " last_time_ms plain_bytes total_len wrapped_key digest_before digest_after writer_mac",
+    " last_time_ms plain_bytes total_len wrapped_key digest_before digest_after"
+    " erasure_epoch erasure_index writer_mac",
 )
 ENCRYPTED_HEADER = struct.Struct("<8sHHI 16s 16s I BBH QQ 32s 40s")
 EncryptedHeader = namedtuple(

@@ -152,6 +152,18 @@ tests:
           - exp_labels: {severity: critical, namespace: a, pod: bad}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_writer_key_rotations_left{namespace="a",pod="good"}', values: 100x20}
+      - {series: 'pyramid_writer_key_rotations_left{namespace="a",pod="bad"}', values: 99x20}
+      - {series: 'pyramid_writer_key_rotations_left{namespace="a",pod="follower"}', values: 99x20}
+      - {series: 'pyramid_writer_role{namespace="a",pod="follower",role="follower"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: PyramidKeyRotationsRunningOut, eval_time: 14m}
+      - alertname: PyramidKeyRotationsRunningOut
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, pod: bad}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_writer_oldest_sealed_chunk_age_seconds{namespace="a",pod="good"}', values: 1800x20}
       - {series: 'pyramid_writer_oldest_sealed_chunk_age_seconds{namespace="a",pod="bad"}', values: 1801x20}
     alert_rule_test:

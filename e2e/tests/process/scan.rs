@@ -35,7 +35,7 @@ const NOISE_BYTES: usize = 1000;
 /// The parts of a chunk that hold numbers derived from its content: the header before the first
 /// wrapped key, and each table row before the IV. Elsewhere, any four bytes can occur by chance.
 const HEADER_NUMERIC_FIELDS: std::ops::Range<usize> = 0..120;
-const HEADER_LEN: usize = 256;
+const HEADER_LEN: usize = 272;
 const ROW_LEN: usize = 80;
 const ROW_NUMERIC_FIELDS: usize = 32;
 const FRAME_COUNT: std::ops::Range<usize> = 68..72;

@@ -36,7 +36,8 @@ def page(buf):
     services, types = read_descriptors(buf)
     yield title("gRPC API", f"the files in {PROTOS}")
     yield INTRODUCTION
-    used = set()
+    # It is sent in a header, so no method names it.
+    used = {f"{PACKAGE}History"}
     for name in SERVICES:
         yield from service(services[name])
         for method in services[name]["method"]:

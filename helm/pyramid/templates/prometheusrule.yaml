@@ -120,6 +120,16 @@ spec:
           annotations:
             summary: A Writer's keys exist only in memory; do not restart it until the Secret is restored.
             runbook_url: {{ $runbooks }}#pyramidkeyfilerefused
+        - alert: PyramidKeyRotationsRunningOut
+          expr: >-
+            min by (namespace, pod) (pyramid_writer_key_rotations_left) < 100
+            unless on (namespace, pod) pyramid_writer_role{role="follower"} == 1
+          for: 15m
+          labels:
+            severity: warning
+          annotations:
+            summary: A stream has fewer than 100 key rotations left; after the last one, no key can retire.
+            runbook_url: {{ $runbooks }}#pyramidkeyrotationsrunningout
         - alert: PyramidShippingBehind
           expr: max by (namespace, pod) (pyramid_writer_oldest_sealed_chunk_age_seconds) > 1800
           for: 15m

@@ -11,8 +11,8 @@ use sha2::{Digest, Sha256};
 use super::{
     decode::Chunk,
     format::{
-        BATCH_LEN_MAX, ChunkHeader, DIGEST_LEN, DamagedError, DigestChain, Digests, FRAMES_MAX,
-        HEADER_LEN, KIND, PLAIN_BYTES_MAX, VERSION, encode_batch_start, field_len,
+        BATCH_LEN_MAX, ChunkHeader, DIGEST_LEN, DamagedError, DigestChain, Digests, ErasureOrigin,
+        FRAMES_MAX, HEADER_LEN, KIND, PLAIN_BYTES_MAX, VERSION, encode_batch_start, field_len,
     },
 };
 use crate::{
@@ -127,18 +127,18 @@ pub fn encrypt_with_digest(
     digest_after: [u8; DIGEST_LEN],
     entropy: &dyn Entropy,
 ) -> Result<EncryptedChunk, EncryptError> {
-    build(identity, batches, digest_after, false, entropy)
+    build(identity, batches, digest_after, None, entropy)
 }
 
-/// With `has_erasures`, `digest_after` is that of the original records.
+/// With `erased_by`, `digest_after` is that of the original records.
 pub(super) fn build(
     identity: &ChunkIdentity<'_>,
     batches: &[StoredBatch],
     digest_after: [u8; DIGEST_LEN],
-    has_erasures: bool,
+    erased_by: Option<ErasureOrigin>,
     entropy: &dyn Entropy,
 ) -> Result<EncryptedChunk, EncryptError> {
-    let content_digest = if has_erasures {
+    let content_digest = if erased_by.is_some() {
         identity.digest_after(batches)?
     } else {
         digest_after
@@ -177,7 +177,7 @@ pub(super) fn build(
         total_len: u64::try_from(object.len()).map_err(|_| EncryptError::TooLarge)?,
         wrapped_key: identity.stream_key.wrap(&chunk_key),
         masked_digests: digests.mask(&chunk_key),
-        has_erasures,
+        erased_by,
         ..header
     };
     let head = header.encode_head(&rows, identity.stream_key, &keys);
@@ -236,7 +236,7 @@ fn partial_header(
         frame_count: 0,
         intent: identity.intent,
         generation: identity.generation,
-        has_erasures: false,
+        erased_by: None,
         first_time_ms: first.append_time_ms,
         last_time_ms,
         plain_bytes,
@@ -444,7 +444,7 @@ impl Chunk {
     #[must_use]
     pub fn verify_content(&self, stream_key: &StreamKey, object: &Bytes) -> Option<Digests> {
         let (digests, content_digest) = self.read_digests(stream_key, object)?;
-        (content_digest == digests.after || self.header().has_erasures).then_some(digests)
+        (content_digest == digests.after || self.header().erased_by.is_some()).then_some(digests)
     }
 
     /// Opens every frame. Returns the digests in the header, and the one that the records lead to.
@@ -527,7 +527,14 @@ mod tests {
         let identity = stream.identity();
         let [right, mut wrong] = ["right", "wrong"].map(|value| {
             let batches = stored(&[batch(7, 1_000, &[value])]);
-            build(&identity, &batches, [1; DIGEST_LEN], true, &stream.entropy).unwrap()
+            build(
+                &identity,
+                &batches,
+                [1; DIGEST_LEN],
+                Some(ErasureOrigin::default()),
+                &stream.entropy,
+            )
+            .unwrap()
         });
         wrong.content_digest = right.content_digest;
         assert_eq!(

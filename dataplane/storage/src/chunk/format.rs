@@ -24,7 +24,7 @@ pub const FRAMES_MAX: u32 = 4096;
 pub(super) const KIND: &str = "chunk";
 
 /// The length of a chunk header in bytes.
-pub const HEADER_LEN: usize = 256;
+pub const HEADER_LEN: usize = 272;
 
 /// The length in bytes of the longest head (header, table and MAC), which has [`FRAMES_MAX`] rows.
 pub const HEAD_LEN_MAX: usize = HEADER_LEN + FRAMES_MAX as usize * frame::ROW_LEN + TAG_LEN;
@@ -52,7 +52,8 @@ const FLAG_ERASED: u16 = 1;
 ///  88  8 first_time_ms   96 8 last_time_ms   104 8 plain_bytes   112 8 total_len
 /// 120 40 wrapped chunk key
 /// 160 32 digest before  192 32 digest after, both encrypted
-/// 224 32 writer MAC = BLAKE3(writer key, the 224 bytes before it ‖ table)
+/// 224  8 erasure epoch  232  8 erasure index, both 0 without bit 0 of the flags
+/// 240 32 writer MAC = BLAKE3(writer key, the 240 bytes before it ‖ table)
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkHeader {
@@ -75,9 +76,9 @@ pub struct ChunkHeader {
     pub intent: u64,
     /// The generation of the chunk: 0 for a sealed range, and higher for a merged or rewritten chunk.
     pub generation: u32,
-    /// Whether an erasure has changed this chunk or one of its sources, which is bit 0 of the flags.
+    /// Set if an erasure has changed this chunk or one of its sources, which is bit 0 of the flags.
     /// The digests are those of the original records, so they only link the chunk to its neighbours.
-    pub has_erasures: bool,
+    pub erased_by: Option<ErasureOrigin>,
     /// The log time of the first batch, in milliseconds since the Unix epoch.
     pub first_time_ms: u64,
     /// The log time of the last batch. It is at least `first_time_ms`.
@@ -93,6 +94,17 @@ pub struct ChunkHeader {
     pub(crate) masked_digests: Digests,
     /// The proof that a Writer has built the chunk. [`Self::encode_head`] computes it.
     pub(crate) writer_mac: [u8; TAG_LEN],
+}
+
+/// The history that has erased records from a chunk. Any other history may still need those records.
+///
+/// Origins rise along one history, and a history that includes one includes the earlier ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ErasureOrigin {
+    /// The epoch that has rewritten the chunk.
+    pub epoch: u64,
+    /// The log index of the stream's newest erasure at that time.
+    pub index: u64,
 }
 
 /// The stream's digests at both ends of a chunk.
@@ -119,7 +131,7 @@ impl ChunkHeader {
         let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_slice(MAGIC);
         bytes.put_u16_le(self.version);
-        bytes.put_u16_le(u16::try_from(HEADER_LEN).expect("256 fits 16 bits"));
+        bytes.put_u16_le(u16::try_from(HEADER_LEN).expect("the length fits 16 bits"));
         bytes.put_u32_le(self.key_generation);
         bytes.put_slice(self.cluster_id.as_bytes());
         bytes.put_u64_le(self.epoch);
@@ -132,7 +144,7 @@ impl ChunkHeader {
         bytes.put_u32_le(self.generation);
         bytes.put_u8(CODEC_ZSTD);
         bytes.put_u8(CIPHER_AES_256_CBC_BLAKE3);
-        bytes.put_u16_le(if self.has_erasures { FLAG_ERASED } else { 0 });
+        bytes.put_u16_le(self.erased_by.map_or(0, |_| FLAG_ERASED));
         bytes.put_u64_le(self.first_time_ms);
         bytes.put_u64_le(self.last_time_ms);
         bytes.put_u64_le(self.plain_bytes);
@@ -140,6 +152,9 @@ impl ChunkHeader {
         bytes.put_slice(&self.wrapped_key);
         bytes.put_slice(&self.masked_digests.before);
         bytes.put_slice(&self.masked_digests.after);
+        let origin = self.erased_by.unwrap_or_default();
+        bytes.put_u64_le(origin.epoch);
+        bytes.put_u64_le(origin.index);
         bytes.put_slice(&self.writer_mac);
         bytes
     }
@@ -150,7 +165,7 @@ impl ChunkHeader {
         Self::decode(bytes).ok()
     }
 
-    /// Decodes the first 256 bytes. The result is range-checked, but not yet authenticated.
+    /// Decodes the first [`HEADER_LEN`] bytes. The result is range-checked, but not yet authenticated.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CorruptError> {
         let mut rest = bytes.get(..HEADER_LEN).ok_or(CorruptError)?;
         let magic = take::<8>(&mut rest)?;
@@ -186,7 +201,6 @@ impl ChunkHeader {
             frame_count,
             intent,
             generation,
-            has_erasures: flags & FLAG_ERASED != 0,
             first_time_ms: rest.get_u64_le(),
             last_time_ms: rest.get_u64_le(),
             plain_bytes: rest.get_u64_le(),
@@ -196,6 +210,7 @@ impl ChunkHeader {
                 before: take(&mut rest)?,
                 after: take(&mut rest)?,
             },
+            erased_by: take_origin(&mut rest, flags)?,
             writer_mac: take(&mut rest)?,
         };
         let known =
@@ -330,6 +345,21 @@ pub fn newer_version(bytes: &[u8], stream_key: &StreamKey) -> Option<u16> {
         .iter()
         .all(|known| unlock_as(*known).is_none())
         .then_some(version)
+}
+
+fn take_origin(rest: &mut &[u8], flags: u16) -> Result<Option<ErasureOrigin>, CorruptError> {
+    let origin = ErasureOrigin {
+        epoch: u64::from_le_bytes(take(rest)?),
+        index: u64::from_le_bytes(take(rest)?),
+    };
+    if flags & FLAG_ERASED != 0 {
+        Ok(Some(origin))
+    } else if origin == ErasureOrigin::default() {
+        Ok(None)
+    } else {
+        // The writer MAC is computed over the encoded header, which would lack these bytes.
+        Err(CorruptError)
+    }
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], CorruptError> {

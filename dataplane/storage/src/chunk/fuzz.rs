@@ -119,7 +119,7 @@ fn read(mut rest: &[u8]) -> Option<(ChunkHeader, Vec<ForgedFrame>)> {
         wrapped_key: [0; WRAPPED_KEY_LEN],
         masked_digests: Digests::default(),
         writer_mac: [0; TAG_LEN],
-        has_erasures: false,
+        erased_by: None,
     };
     let mut frames = Vec::new();
     while rest.has_remaining() && frames.len() < FRAMES_MAX {

@@ -8,7 +8,7 @@ use pyramid_runtime::Entropy;
 use super::{
     decode::Chunk,
     encode::{ChunkIdentity, EncryptedChunk, build},
-    format::{ChunkHeader, DIGEST_UNKNOWN, DamagedError, DigestChain, Digests},
+    format::{ChunkHeader, DIGEST_UNKNOWN, DamagedError, DigestChain, Digests, ErasureOrigin},
 };
 use crate::{keys::StreamKey, object_names::ObjectNames};
 
@@ -56,7 +56,7 @@ pub fn merge(
 pub fn erase(
     names: &ObjectNames,
     stream_id: StreamId,
-    intent: u64,
+    (intent, origin): (u64, ErasureOrigin),
     stream_key: &StreamKey,
     source: (&stored::ChunkRef, &Bytes),
     mut erase: impl FnMut(&Batch) -> Result<Option<Batch>, batch::Error>,
@@ -74,14 +74,14 @@ pub fn erase(
     if !has_changed {
         return Ok(None);
     }
-    content.header.has_erasures = true;
+    content.header.erased_by = content.header.erased_by.max(Some(origin));
     let encrypted = content.encrypt(names, intent, stream_key, entropy);
     encrypted.map(Some).ok_or_else(damaged)
 }
 
 /// The decrypted content of consecutive chunks.
 struct SourceContent {
-    /// The header of the first chunk, with the highest generation and the flags of all.
+    /// The header of the first chunk, with the highest generation and the newest erasure of all.
     header: ChunkHeader,
     digests: Digests,
     batches: Vec<Batch>,
@@ -110,7 +110,7 @@ impl SourceContent {
             && next.header.epoch == self.header.epoch
             && next.header.key_generation == self.header.key_generation;
         self.header.generation = self.header.generation.max(next.header.generation);
-        self.header.has_erasures |= next.header.has_erasures;
+        self.header.erased_by = self.header.erased_by.max(next.header.erased_by);
         self.digests.after = next.digests.after;
         self.batches.extend(next.batches);
         follows.then_some(self)
@@ -121,7 +121,7 @@ impl SourceContent {
         let mut chain = DigestChain::new(stream_key, self.digests.before);
         let count = self.batches.partition_point(|it| it.next_offset() <= first);
         self.batches.drain(..count).for_each(|it| chain.push(&it));
-        self.digests.before = if self.header.has_erasures && count > 0 {
+        self.digests.before = if self.header.erased_by.is_some() && count > 0 {
             DIGEST_UNKNOWN
         } else {
             chain.digest()
@@ -156,7 +156,7 @@ impl SourceContent {
             &identity,
             &batches,
             digests.after,
-            header.has_erasures,
+            header.erased_by,
             entropy,
         )
         .ok();
@@ -184,6 +184,14 @@ mod tests {
         Batch::new(Offset::new(offset), 1_000 + offset, &records)
     }
 
+    /// Returns an origin that rises with the erased offset.
+    fn origin(offset: u64) -> ErasureOrigin {
+        ErasureOrigin {
+            epoch: 4 + offset,
+            index: 8,
+        }
+    }
+
     impl TestStream {
         fn two_records(&self, base: u64, digest_before: [u8; DIGEST_LEN]) -> EncryptedChunk {
             let identity = ChunkIdentity {
@@ -197,7 +205,16 @@ mod tests {
             let id = self.identity().stream_id;
             let source = (chunk.chunk_ref(), chunk.bytes());
             let select = |batch: &Batch| batch.erase(|at, _| at.get() == offset);
-            erase(&self.names, id, 9, &self.key, source, select, &self.entropy).unwrap()
+            erase(
+                &self.names,
+                id,
+                (9, origin(offset)),
+                &self.key,
+                source,
+                select,
+                &self.entropy,
+            )
+            .unwrap()
         }
 
         fn merged(&self, chunks: &[&EncryptedChunk], first: u64) -> Option<EncryptedChunk> {
@@ -279,6 +296,25 @@ mod tests {
         assert!(stream.merged(&[&other_history, &erased], 0).is_none());
     }
 
+    #[test]
+    fn newest_origin_survives_merges_and_erasures() {
+        let stream = TestStream::new(1);
+        let erased_by = |it: &EncryptedChunk| ChunkHeader::peek(it.bytes()).unwrap().erased_by;
+        let first = stream.two_records(0, DIGEST_START);
+        let second = stream.two_records(2, first.digest_after());
+        let older = stream.without(&first, 0).unwrap();
+        let newer = stream.without(&second, 2).unwrap();
+        for (sources, expected) in [
+            ([&first, &second], None),
+            ([&older, &second], Some(origin(0))),
+            ([&older, &newer], Some(origin(2))),
+        ] {
+            assert_eq!(erased_by(&stream.merged(&sources, 0).unwrap()), expected);
+        }
+        let again = stream.without(&newer, 3).unwrap();
+        assert_eq!(erased_by(&again), Some(origin(3)));
+    }
+
     /// This test covers invariant I14 of `docs/internals/security.md`.
     #[test]
     fn reader_cannot_forge_an_erasure() {
@@ -286,7 +322,7 @@ mod tests {
         let original = stream.two_records(0, DIGEST_START);
         let genuine = Chunk::open("", &stream.key, original.bytes()).unwrap();
         let mut header = genuine.header().clone();
-        header.has_erasures = true;
+        header.erased_by = Some(origin(0));
         let chunk_key = stream.key.unwrap(1, &header.wrapped_key).unwrap();
         let keys = chunk_key.frame_keys(KIND);
         let assert_needs_writer = |header: &ChunkHeader, rows: &[frame::FrameRow]| {

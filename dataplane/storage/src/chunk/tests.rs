@@ -359,7 +359,7 @@ fn newer_version_is_not_mistaken_for_damage() {
         "only the version is damaged"
     );
     // The writer MAC of a newer chunk covers its own version.
-    bytes[224] ^= 1;
+    bytes[HEADER_LEN - 1] ^= 1;
     assert_eq!(newer_version(&bytes, &stream.key), Some(2));
     bytes[8] = 0;
     assert_eq!(newer_version(&bytes, &stream.key), None);

@@ -29,6 +29,7 @@ use crate::api::admin::{AdminService, Bootstrapper};
 use crate::api::audit::ConnectionAudit;
 use crate::api::audited::Audited;
 use crate::api::connections::PortServer;
+use crate::api::history::HistoryCheck;
 use crate::api::limits::LimitedService;
 use crate::api::service::WriterService;
 use crate::log::raft::health_service_name;
@@ -62,6 +63,10 @@ pub(crate) fn serve(
     // The Admin port charges no requests, because it reads only those of the operator.
     let writer_service = LimitedService {
         service: writer_service,
+    };
+    let writer_service = HistoryCheck {
+        service: writer_service,
+        phase: phase.clone(),
     };
     let health_service = LimitedService {
         service: health_service,

@@ -4,4 +4,4 @@
 //! stream a new key after a KEK was added.
 
 pub(crate) mod key_objects;
-pub(super) mod rotation;
+pub(crate) mod rotation;

@@ -34,6 +34,8 @@ pub(crate) struct Owners {
     files: BTreeMap<u64, OwnerFile>,
     /// The epochs that have a snapshot or an archive object.
     with_objects: BTreeSet<u64>,
+    /// The epochs whose files [`Self::read_recent`] has skipped, each with a successor that lists it.
+    skipped: BTreeMap<u64, u64>,
     /// The epochs whose files do not count.
     pub(crate) unauthentic_files: BTreeSet<u64>,
     /// The newest objects of the epochs that have no authentic one.
@@ -43,6 +45,16 @@ pub(crate) struct Owners {
 impl Owners {
     /// Reads all owner files. A damaged one is ignored if another one shows that its epoch has ended.
     pub(crate) async fn read(chunks: &ChunkStore) -> Result<Self, Error> {
+        Self::read_files(chunks, false).await
+    }
+
+    /// Works like [`Self::read`], but skips the file of an epoch without objects once a successor has
+    /// run and stored its own. No recovery continues such an epoch unless the administrator names it.
+    pub(crate) async fn read_recent(chunks: &ChunkStore) -> Result<Self, Error> {
+        Self::read_files(chunks, true).await
+    }
+
+    async fn read_files(chunks: &ChunkStore, skips_old: bool) -> Result<Self, Error> {
         let mut owners = Self::default();
         // A file is written before the objects of its epoch, so in this order none seems to be lost.
         for directory in [Directory::Archive, Directory::Snapshots] {
@@ -57,6 +69,10 @@ impl Owners {
         let keys = chunks.name_keys();
         let mut unproven = BTreeMap::new();
         while let Some(epoch) = unread.pop_last() {
+            if skips_old && let Some(successor) = owners.superseding(epoch) {
+                owners.skipped.insert(epoch, successor);
+                continue;
+            }
             match read_confirmed(chunks, epoch).await {
                 Ok(Some((file, _))) if file.is_authentic(&keys) => {
                     owners.files.insert(epoch, file);
@@ -87,6 +103,18 @@ impl Owners {
             }),
             None => Ok(owners),
         }
+    }
+
+    /// Returns a successor of `epoch` that has run and has objects, if `epoch` has none.
+    fn superseding(&self, epoch: u64) -> Option<u64> {
+        let found = self.files.values().find(|file| {
+            file.predecessors.contains(&epoch)
+                && self.has_run(file.epoch)
+                && self.has_objects(file.epoch)
+        });
+        found
+            .map(|it| it.epoch)
+            .filter(|_| !self.has_objects(epoch))
     }
 
     async fn add_objects(
@@ -243,6 +271,10 @@ impl Owners {
 
     /// Returns the epochs that `epoch` succeeds, if a file records them.
     pub(crate) fn recorded_predecessors(&self, epoch: u64) -> Option<BTreeSet<u64>> {
+        if let Some(successor) = self.skipped.get(&epoch) {
+            let listed = &self.file(*successor)?.predecessors;
+            return Some(listed.range(..epoch).copied().collect());
+        }
         let parent = self.parent(epoch);
         let mut predecessors = self.file(epoch).or(parent)?.predecessors.clone();
         // A restored file lists only the ancestors of its log.

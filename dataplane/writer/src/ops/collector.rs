@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use crate::log::raft::{Consensus, PeerStatus, Role};
 use crate::member::{Member, MemberPhase, REPORTED_TENANTS_MAX};
 use crate::objects::cleanup::overdue::OverdueDeletions;
+use crate::objects::keys::rotation::rotations_left;
 use crate::ops::health::HealthSampler;
 use crate::pool::Pool;
 
@@ -243,6 +244,8 @@ fn write_storage(scrape: &mut Scrape<'_>, member: Option<&Member>) -> fmt::Resul
             "Number of owner files of later epochs that no key in the key file has signed. Stable";
         "keks_in_use" = member.map(keks_in_use),
             "Number of keys in the key file that stored objects depend on";
+        "key_rotations_left" = member.map(|it| rotations_left(&it.view.read(|state, _| state.clone()))),
+            "Number of key rotations after which a stream has no key generation left. Stable";
     }
     Ok(())
 }

@@ -325,6 +325,7 @@ pub(super) async fn check_chunks(
     let checks = stream::iter(recent).map(|(stream, section)| async move {
         let checker = SectionChecker {
             chunks,
+            state: replay.state(),
             stream: &stream,
             entropy,
             gets,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_state::DIGEST_LEN;
-use pyramid_storage::chunk::DIGEST_UNKNOWN;
+use pyramid_storage::chunk::{DIGEST_UNKNOWN, ErasureOrigin};
 
 pub(super) type Digest = [u8; DIGEST_LEN];
 
@@ -19,6 +19,7 @@ pub(super) struct ChainLink {
     /// The stream digests before and after the chunk.
     pub(super) before: Digest,
     pub(super) after: Digest,
+    pub(super) erased_by: Option<ErasureOrigin>,
 }
 
 /// The current end of a stream.
@@ -161,6 +162,7 @@ mod tests {
             chunk,
             before: [before; DIGEST_LEN],
             after: [after; DIGEST_LEN],
+            erased_by: None,
         }
     }
 

@@ -14,7 +14,7 @@ use super::history::History;
 use super::report::UndoneChange;
 use super::scan::{ArchiveReader, BucketScanner};
 use super::types::Error;
-use crate::objects::cleanup::abandoned::archive_from;
+use crate::objects::cleanup::abandoned::{archive_from, with_logs};
 
 /// The stream, the epoch and the log index of an erasure.
 type ErasureId = (StreamId, u64, u64);
@@ -82,7 +82,12 @@ pub(super) async fn of_other_epochs(
         .map(|it| it.id)
         .collect();
     let mut warnings = Vec::new();
-    for epoch in history.owners.epochs() {
+    let mut epochs = history.owners.epochs();
+    epochs.remove(&state.epoch());
+    for epoch in with_logs(&scanner.chunks, epochs)
+        .await
+        .map_err(Error::Store)?
+    {
         let Some(index) = state.abandoned_index(epoch) else {
             continue;
         };

@@ -5,7 +5,7 @@
 //! no retention limit, and belongs to no one. Nor do they show where a later epoch left its
 //! predecessor, so only the positions of epoch 0 stay valid.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -15,7 +15,7 @@ use pyramid_protocol::pb::stored::v1::{self as stored, StreamSettings};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
 use pyramid_state::{FIRST_DIGEST, FIRST_REVISION, State};
-use pyramid_storage::chunk;
+use pyramid_storage::chunk::{self, ErasureOrigin};
 use pyramid_storage::key_object::OpenError;
 
 use super::chain::{self, ChainEnd, ChainLink};
@@ -38,8 +38,60 @@ struct FoundStream {
     former_name: Option<String>,
     /// Whether an authentic chunk of another history reaches beyond the chosen one.
     has_other_history: bool,
-    /// The chunks that failed authentication, each with its base offset.
+    /// The chunks that cannot be used, each with its base offset.
     rejected: Vec<(Offset, SkippedObject)>,
+}
+
+/// The key of a stream and the heads of its chunks, without those that another epoch has written.
+struct StreamHeads {
+    key: FoundKey,
+    links: Vec<ChainLink>,
+    rejected: Vec<(Offset, SkippedObject)>,
+}
+
+/// Decides whose erasures a chunk may have.
+struct ErasureHistory<'a> {
+    /// The epochs of the history, each with the log index from which it is known to be abandoned.
+    ends: BTreeMap<u64, u64>,
+    newest: Option<&'a State>,
+}
+
+impl<'a> ErasureHistory<'a> {
+    /// An epoch belongs to the history by its owner file, or because the rebuild takes its records.
+    fn new(history: &History, streams: &[StreamHeads], newest: Option<&'a State>) -> Self {
+        let mut epochs: BTreeSet<u64> = history.owners.line(history.epoch);
+        for StreamHeads { key, links, .. } in streams {
+            epochs.insert(key.object.origin.stored_epoch);
+            epochs.extend(links.iter().map(|it| it.chunk.epoch));
+        }
+        epochs.retain(|it| !history.is_foreign(*it));
+        // A log that starts at an earlier rebuild has 0 for all epochs before it.
+        let fork = |epoch: u64| newest?.abandoned_index(epoch).filter(|index| *index > 0);
+        let ends = epochs
+            .into_iter()
+            .map(|epoch| (epoch, fork(epoch).unwrap_or(u64::MAX)))
+            .collect();
+        Self { ends, newest }
+    }
+
+    fn includes(&self, id: StreamId, ErasureOrigin { epoch, index }: ErasureOrigin) -> bool {
+        self.ends.get(&epoch).is_some_and(|end| index < *end)
+            || self
+                .newest
+                .is_some_and(|it| it.includes_erasure(id, epoch, index))
+    }
+
+    /// Returns what later repairs need to decide in the same way. `intent_max` is the highest log
+    /// index in a chunk, beyond which a Writer that is still running may erase more.
+    fn to_image(&self, intent_max: u64) -> Vec<stored::RebuiltEpoch> {
+        let known = self.newest.map_or(0, State::next_index);
+        let known = known.max(intent_max.saturating_add(1));
+        let epochs = self.ends.iter().map(|(&epoch, &end)| stored::RebuiltEpoch {
+            epoch,
+            next_index: end.min(known),
+        });
+        epochs.collect()
+    }
 }
 
 pub(super) async fn run(
@@ -50,17 +102,17 @@ pub(super) async fn run(
     let streams = scanner.list_streams().await?;
     scanner.start(RecoveryPhase::Checking, streams.len());
     let ids: Vec<StreamId> = streams.keys().copied().collect();
-    let history = &listing.history;
+    let history = &listing.history.clone();
     let reads = ids
         .into_iter()
-        .map(|id| read_stream(scanner, history, id, &streams, entropy));
+        .map(|id| read_heads(scanner, history, id, &streams));
     let read: Vec<_> = stream::iter(reads).buffered(GETS_MAX).try_collect().await?;
     let mut report = RecoveryReport::default();
     let mut found = Vec::new();
     let mut key_error = None;
     for (id, read) in streams.keys().zip(read) {
         match read {
-            Ok(it) if history.is_foreign(it.stream.created_epoch) => {}
+            Ok(it) if history.is_foreign(it.key.object.origin.created_epoch) => {}
             Ok(stream) => found.push(stream),
             Err(error) => {
                 let reason = error
@@ -78,6 +130,17 @@ pub(super) async fn run(
         let prefix = scanner.chunks.names.all_key_objects_prefix();
         return Err(key_error.map_or(Error::Empty { prefix }, Error::Key));
     }
+    let newest = match Box::pin(replay::newest_readable(scanner, listing, START)).await {
+        Ok(newest) => newest,
+        Err(error) if error.is_store_failure() => return Err(error),
+        // The last resort must work with a log that this version cannot read.
+        Err(_) => None,
+    };
+    let erased = ErasureHistory::new(history, &found, newest.as_ref());
+    let mut found: Vec<_> = found
+        .into_iter()
+        .map(|heads| select_chunks(scanner, heads, &erased, entropy))
+        .collect();
     listing.intent_max = found.iter().map(|it| it.intent_max).max().unwrap_or(0);
     rename_duplicates(&mut found);
     let image = stored::State {
@@ -89,6 +152,7 @@ pub(super) async fn run(
             .max()
             .unwrap_or(0),
         streams: found.iter().map(|it| it.stream.clone()).collect(),
+        rebuilt_epochs: erased.to_image(listing.intent_max),
         ..State::default().to_image()
     };
     let mut state = State::from_image(image).map_err(Error::Image)?;
@@ -128,25 +192,19 @@ pub(super) async fn run(
             report.losses.push(loss);
         }
     }
-    match Box::pin(replay::newest_readable(scanner, listing, START)).await {
-        Ok(newest) => report.erased_streams = erasures::adopt(&mut state, newest.as_ref()),
-        Err(error) if error.is_store_failure() => return Err(error),
-        // The last resort must work with a log that this version cannot read.
-        Err(_) => {}
-    }
+    report.erased_streams = erasures::adopt(&mut state, newest.as_ref());
     report
         .warnings
         .push(UndoneChange::erasures(None, "--from-chunks", "all of them"));
     Ok((RecoveredLog::of(state), report))
 }
 
-async fn read_stream(
+async fn read_heads(
     scanner: &BucketScanner,
     history: &History,
     id: StreamId,
     streams: &BTreeMap<StreamId, StreamObjects>,
-    entropy: &dyn Entropy,
-) -> Result<Result<FoundStream, Option<OpenError>>, Error> {
+) -> Result<Result<StreamHeads, Option<OpenError>>, Error> {
     let empty = StreamObjects::default();
     let objects = streams.get(&id).unwrap_or(&empty);
     let key = match scanner.stream_key(id, &objects.key_objects).await? {
@@ -186,6 +244,39 @@ async fn read_stream(
         }
     }
     scanner.count_step();
+    Ok(Ok(StreamHeads {
+        key,
+        links,
+        rejected,
+    }))
+}
+
+fn select_chunks(
+    scanner: &BucketScanner,
+    heads: StreamHeads,
+    erased: &ErasureHistory<'_>,
+    entropy: &dyn Entropy,
+) -> FoundStream {
+    let StreamHeads {
+        key,
+        mut links,
+        mut rejected,
+    } = heads;
+    let id = key.object.stream_id;
+    links.retain(|link| {
+        let Some(origin) = link.erased_by.filter(|it| !erased.includes(id, *it)) else {
+            return true;
+        };
+        let skipped = SkippedObject {
+            key: scanner.chunks.names.chunk_of(id, &link.chunk),
+            reason: format!(
+                "another history has erased records from it, in epoch {}",
+                origin.epoch
+            ),
+        };
+        rejected.push((Offset::new(link.chunk.base_offset), skipped));
+        false
+    });
     let epochs = links.iter().map(|link| link.chunk.epoch);
     let last_epoch = epochs.fold(key.object.origin.stored_epoch, u64::max);
     let intents = links.iter().map(|link| link.chunk.intent);
@@ -202,21 +293,21 @@ async fn read_stream(
             .keks
             .loaded()
             .with_newest(&key.kek_id)
-            .wrap(stream_key),
+            .wrap(&key.object.key),
     );
     let stream = stored::Stream {
         wrapped_key,
         ..build_stream(&key, links, entropy)
     };
     let has_other_history = next_max > stream.next_offset;
-    Ok(Ok(FoundStream {
+    FoundStream {
         stream,
         last_epoch,
         intent_max,
         former_name: None,
         has_other_history,
         rejected,
-    }))
+    }
 }
 
 /// Follows the chunks of a stream. Each gap gets a placeholder, which restored chunks can replace.

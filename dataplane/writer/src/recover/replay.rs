@@ -31,6 +31,7 @@ use super::types::{Error, RecoveryPhase};
 use crate::objects::archive::log_listing::{self, Directory, LogPosition};
 use crate::objects::archive::replay::{Divergence, RejectedObject, Replay};
 use crate::objects::archive::{self, Archive, ListedArchive, ReplayEntry};
+use crate::objects::cleanup::abandoned::with_logs;
 
 /// The number of unused archive objects that are read to name the streams in them.
 const INSPECTED_OBJECTS_MAX: usize = 32;
@@ -641,7 +642,9 @@ pub(super) async fn continued_ancestor(
 ) -> Result<Option<u64>, Error> {
     let chunks = &scanner.chunks;
     let mut ancestors: Vec<_> = state.lineage().zip(state.epoch_starts()).collect();
-    ancestors.retain(|(epoch, _)| !state.is_discarded(*epoch));
+    let epochs = ancestors.iter().map(|(epoch, _)| *epoch).collect();
+    let stored = with_logs(chunks, epochs).await.map_err(Error::Store)?;
+    ancestors.retain(|(epoch, _)| stored.contains(epoch) && !state.is_discarded(*epoch));
     for (epoch, successor) in ancestors {
         let from = (epoch, successor.previous_index.saturating_add(1));
         let listed = log_listing::newest(chunks, Directory::Archive, from).await;

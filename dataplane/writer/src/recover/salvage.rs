@@ -389,6 +389,10 @@ impl SalvageSearch<'_> {
     ) -> Result<Option<(Range<Offset>, RecordSource)>, Error> {
         for key in keys {
             if let Ok(link) = self.scanner.head(&name, key).await? {
+                // A successor has rewritten it, and may be a trial in a copy of the bucket.
+                if link.erased_by.is_some_and(|it| it.epoch != self.epoch) {
+                    return Ok(None);
+                }
                 let offsets = name.base_offset..Offset::new(link.chunk.next_offset);
                 return Ok(Some((
                     offsets,

@@ -366,6 +366,7 @@ impl BucketScanner {
             chunk: chunk.to_ref(&found.bytes, name.r)?,
             before,
             after,
+            erased_by: header.erased_by,
         })
     }
 

@@ -3,6 +3,7 @@
 mod abandoned;
 mod archive;
 mod archived_reads;
+mod clients;
 mod commit_check;
 mod compression;
 mod cursors;

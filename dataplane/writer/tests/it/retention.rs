@@ -397,6 +397,32 @@ async fn all_orphans_are_deleted_after_one_orphan_age() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn orphan_age_continues_across_short_terms() {
+    let flags = ["--chunk-age", "3s", "--orphan-age", "1m"];
+    let (mut machine, mut writer) = Machine::with_stream_a(TASKS, &flags).await;
+    let orphan = ChunkName {
+        stream_id: id(writer.info("a").await.stream_id),
+        base_offset: Offset::new(1),
+        intent: 1,
+        r: 9,
+    };
+    writer.ship("a", "x").await;
+    let key = names().chunk(&orphan);
+    machine.store.tamper(&key, Bytes::from_static(b"orphan"));
+    let mut is_kept = Vec::new();
+    for _ in 0..5 {
+        sleep(Duration::from_secs(25)).await;
+        is_kept.push(machine.store.objects().iter().any(|(it, _)| *it == key));
+        // The entry records the running time.
+        writer.append("a", &["y"]).await;
+        machine.kill(writer).await;
+        writer = machine.start(&flags).await;
+    }
+    assert_eq!([is_kept[0], is_kept[1], is_kept[4]], [true, true, false]);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn undeletable_object_does_not_block_others() {
     let machine = Machine::new(TASKS);
     let store = &machine.store;
@@ -769,6 +795,7 @@ async fn kek_is_unused_only_when_no_object_needs_it() {
     assert_eq!(objects_of(store, a), []);
     assert!(!objects_of(store, b).contains(&leftover));
     wait_for_metric(&writer, "keks_in_use", 1.0).await;
+    wait_for_metric(&writer, "key_rotations_left", 1_022.0).await;
     assert_eq!(writer.values("b", 0).await.len(), 2);
     writer.stop().await;
 }

@@ -140,6 +140,17 @@ pub(crate) async fn log_epochs(chunks: &ChunkStore) -> Result<BTreeSet<u64>, Err
     Ok(epochs)
 }
 
+/// Returns those of `epochs` that are among the [`log_epochs`]. The others cost no requests.
+pub(crate) async fn with_logs(
+    chunks: &ChunkStore,
+    epochs: BTreeSet<u64>,
+) -> Result<BTreeSet<u64>, Error> {
+    if epochs.is_empty() {
+        return Ok(epochs);
+    }
+    Ok(&log_epochs(chunks).await? & &epochs)
+}
+
 /// Lists the archive objects of `epoch` that have entries from `index` on.
 pub(crate) async fn archive_from(
     chunks: &ChunkStore,

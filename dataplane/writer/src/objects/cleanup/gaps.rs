@@ -8,8 +8,8 @@
 //! is accepted only if its content leads to that digest, so not even a leaked key can forge one.
 //! If that chunk is lost too, the digest is taken from the log entry that committed the lost one.
 //!
-//! The content of a chunk with erasures does not lead to its digest, so only a stream with erasures
-//! accepts one. A replacement may also predate an erasure, which `ChunksReplaced::is_repair` repeats.
+//! The content of a chunk with erasures does not lead to its digest, so only the history that has
+//! made those erasures accepts one. A replacement may also predate an erasure, which `ChunksReplaced::is_repair` repeats.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,8 +19,8 @@ use futures::future::try_join_all;
 use pyramid_protocol::pb::stored::v1::{ChunkCommitted, ChunkRef, PageRef};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Entropy;
-use pyramid_state::{DIGEST_LEN, Extent as _, Stream};
-use pyramid_storage::chunk::{self, Chunk, Digests};
+use pyramid_state::{DIGEST_LEN, Extent as _, State, Stream};
+use pyramid_storage::chunk::{self, Chunk, Digests, ErasureOrigin};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store::ListedObject;
 use pyramid_storage::{ObjectKey, StreamKey};
@@ -78,6 +78,8 @@ impl Hints {
 /// Checks the sections of one stream.
 pub(crate) struct SectionChecker<'a> {
     pub(crate) chunks: &'a ChunkStore,
+    /// A State that is at least as new as `stream`.
+    pub(crate) state: &'a State,
     pub(crate) stream: &'a Stream,
     pub(crate) entropy: &'a dyn Entropy,
     /// Limits the number of concurrent reads of heads.
@@ -336,8 +338,10 @@ impl SectionChecker<'_> {
                 // Merges and erasures keep the key generation, so an older, leaked one forges nothing.
                 let has_same_origin = chunk::is_placeholder(gap)
                     || (header.epoch, header.key_generation) == (gap.epoch, gap.key_generation);
-                // The rules do not show which chunks have the flag, because it outlasts a trim.
-                if header.has_erasures && !(has_same_origin && self.stream.erasures.is_some()) {
+                if let Some(ErasureOrigin { epoch, index }) = header.erased_by
+                    && !(has_same_origin
+                        && self.state.includes_erasure(name.stream_id, epoch, index))
+                {
                     return Ok(None);
                 }
                 let found = chunk

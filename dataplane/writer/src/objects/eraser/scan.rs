@@ -13,7 +13,7 @@ use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Priority;
 use pyramid_state::{ControlRefusal, Erasures, Extent as _, Stream};
 use pyramid_storage::KeyDigester;
-use pyramid_storage::chunk::{self, EncryptedChunk};
+use pyramid_storage::chunk::{self, EncryptedChunk, ErasureOrigin};
 
 use super::plan::StepBudget;
 use super::{Eraser, StepError};
@@ -139,6 +139,10 @@ impl Eraser {
         } = &*self.uploader;
         let id = stream.id;
         let key = store.names.chunk_of(id, source);
+        let origin = ErasureOrigin {
+            epoch: self.uploader.handle.view.read(|state, _| state.epoch()),
+            index: erasures.receipts().map(|it| it.id).max().unwrap_or(0),
+        };
         let permit = memory
             .acquire(ChunkContent::of(slice::from_ref(source)))
             .await;
@@ -156,7 +160,7 @@ impl Eraser {
                 chunk::erase(
                     &names,
                     id,
-                    intent,
+                    (intent, origin),
                     &stream_key,
                     (&source, &bytes),
                     |batch| erasures.erase(batch, |key| digester.digest(key)),

@@ -147,6 +147,12 @@ pub(crate) fn is_pending(state: &State, stream: &Stream) -> bool {
     is_due(state, stream) && !is_exhausted(stream)
 }
 
+/// Returns the number of rotations until a stream has no generation left. It visits all streams.
+pub(crate) fn rotations_left(state: &State) -> u64 {
+    let used = state.streams().map(|it| it.key_generation()).max();
+    (KEY_GENERATIONS_MAX as u64).saturating_sub(used.unwrap_or(1).into())
+}
+
 fn is_due(state: &State, stream: &Stream) -> bool {
     !state.kek_id().is_empty() && stream.wrapped_key.kek_id != state.kek_id()
 }

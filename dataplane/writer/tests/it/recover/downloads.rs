@@ -25,12 +25,14 @@ use crate::machine::Machine;
 use crate::ops::scrape;
 use crate::store::names;
 
-/// Counts the downloads of each archive object.
+/// Counts the downloads of each archive object, and the requests that find epochs.
 #[derive(Debug)]
 struct CountingStore {
     store: Arc<MemoryStore>,
     latency: Duration,
     gets: Mutex<BTreeMap<String, u32>>,
+    /// The number of listings and of reads of owner files.
+    lookups: Mutex<u32>,
 }
 
 impl CountingStore {
@@ -39,6 +41,7 @@ impl CountingStore {
             store: Arc::clone(&machine.store),
             latency,
             gets: Mutex::default(),
+            lookups: Mutex::default(),
         })
     }
 
@@ -58,6 +61,8 @@ impl StoreLayer for CountingStore {
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
         sleep(self.latency).await;
+        let is_lookup = request.operation == StoreOperation::List || request.key.ends_with(".json");
+        *self.lookups.lock() += u32::from(is_lookup);
         let response = forward().await?;
         if request.operation == StoreOperation::Get && request.key.ends_with(".pya") {
             *self.gets.lock().entry(request.key.to_owned()).or_default() += 1;
@@ -246,4 +251,32 @@ async fn recovery_beside_a_busy_writer_keeps_all_that_is_confirmed() {
         let len = usize::try_from(next_offset(&report)).unwrap();
         assert_serves(&next, &vec!["x"; len]).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn epochs_without_objects_add_no_requests() {
+    let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
+    archived(&writer, &machine.store).await;
+    let mut lookups = Vec::new();
+    for _ in 0..4 {
+        machine.kill(writer).await;
+        machine = replacement_machine(&machine);
+        let store = CountingStore::new(&machine, Duration::ZERO);
+        let recovered = recover_from(&machine, Arc::clone(&store) as _, TAKE_OVER).await;
+        recovered.unwrap();
+        lookups.push(*store.lookups.lock());
+        writer = machine.start(&[]).await;
+        writer.put_stream("a").await;
+        archived(&writer, &machine.store).await;
+        let epoch = writer.get_info().await.epoch;
+        for (key, _) in machine.store.objects() {
+            let of_archive = names().parse_archive(&key).map(|it| it.epoch);
+            let of_snapshot = names().parse_snapshot(&key).map(|it| it.epoch);
+            if of_archive.or(of_snapshot).is_some_and(|it| it < epoch) {
+                machine.store.lose(&key);
+            }
+        }
+    }
+    assert_eq!(lookups[1..], [lookups[1]; 3]);
+    writer.stop().await;
 }

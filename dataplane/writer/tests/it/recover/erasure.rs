@@ -7,7 +7,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Records, StoredBatch};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::ObjectKey;
-use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_START};
+use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_START, ErasureOrigin};
 use pyramid_writer::recover::{Error, Options, Recovery, RecoveryReport, VerifyOptions};
 use pyramid_writer::task::Task::{Archiver, Compactor, Shipper};
 use tokio::sync::watch;
@@ -203,6 +203,61 @@ async fn only_a_stream_with_erasures_accepts_a_rewritten_chunk() {
     }
 }
 
+/// Lets `from` erase one more key, if any, and copies only its rewritten chunk to the store of `to`.
+async fn copy_rewritten_chunk(from: &mut Machine, key: Option<&str>, to: &Machine) {
+    from.tasks = &[Archiver, Shipper, Compactor];
+    let writer = from.start(&[]).await;
+    if let Some(key) = key {
+        erase_keys(&writer, &[key]).await;
+    }
+    wait_until("the rewrite", async || all_chunks(&from.store).len() > 1).await;
+    from.kill(writer).await;
+    let chunks = all_chunks(&from.store);
+    for (key, bytes) in from.store.objects() {
+        if chunks.contains(&key) {
+            to.store.tamper(&key, bytes);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunk_that_a_trial_has_rewritten_is_never_taken() {
+    let (mut real, writer, _) = with_ann_and_bob().await;
+    erase_keys(&writer, &["zoe"]).await;
+    real.kill(writer).await;
+    let [original] = all_chunks(&real.store).try_into().unwrap();
+    let mut trial = with_copy_of_store(&real);
+    recover(&trial, TAKE_OVER).await.unwrap();
+    Box::pin(copy_rewritten_chunk(&mut trial, Some("ann"), &real)).await;
+    assert_eq!(exported(&real, FROM_CHUNKS).await, "ann bob !");
+
+    real.store.lose(&original);
+    assert_eq!(exported(&real, TAKE_OVER).await, "ann bob");
+    archive(&real.store)
+        .iter()
+        .for_each(|key| real.store.lose(key));
+    let salvaged = salvage(&real, "a", 0, 0).await;
+    assert!(salvaged.is_err(), "{salvaged:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn ancestors_rewrite_counts_only_for_a_shared_erasure() {
+    for (is_shared, expected) in [(true, "- bob !"), (false, "ann bob !")] {
+        let (mut east, writer, _) = with_ann_and_bob().await;
+        erase_keys(&writer, &[if is_shared { "ann" } else { "zoe" }]).await;
+        east.kill(writer).await;
+        let [original] = all_chunks(&east.store).try_into().unwrap();
+        let west = with_copy_of_store(&east);
+        recover(&west, TAKE_OVER).await.unwrap();
+        let late = (!is_shared).then_some("ann");
+        Box::pin(copy_rewritten_chunk(&mut east, late, &west)).await;
+        if is_shared {
+            west.store.lose(&original);
+        }
+        assert_eq!(exported(&west, FROM_CHUNKS).await, expected);
+    }
+}
+
 /// Returns a machine whose only chunk is one with erasures that claims the digests of the lost one,
 /// but has other records.
 async fn with_forged_chunk(lost: &Machine, epoch: u64) -> Machine {
@@ -233,7 +288,8 @@ async fn with_forged_chunk(lost: &Machine, epoch: u64) -> Machine {
         .unwrap();
     let object = (plain.chunk_ref(), plain.bytes());
     let select = |batch: &Batch| batch.erase(|at, _| at == Offset::START);
-    let forged = chunk::erase(&names, stream.id, 1, &key, object, select, &SystemEntropy);
+    let at = (1, ErasureOrigin { epoch: 0, index: 1 });
+    let forged = chunk::erase(&names, stream.id, at, &key, object, select, &SystemEntropy);
     let forged = forged.unwrap().unwrap();
     for key in all_chunks(&machine.store) {
         machine.store.lose(&key);

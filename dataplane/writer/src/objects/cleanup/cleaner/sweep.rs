@@ -222,9 +222,6 @@ impl ObjectCleaner {
         let names = self.deleter.chunks.names.clone();
         // State is read first, so the listing must have all objects that it refers to.
         let state = self.handle.view.read(|state, _| state.clone());
-        if let Some(newest) = state.snapshot() {
-            self.sweep.orphan_age.record_snapshot(newest.index);
-        }
         if self.sweep.steps == 0 {
             self.sweep.streams = state.streams().map(|stream| stream.id).collect();
             self.sweep
@@ -475,7 +472,6 @@ impl ObjectCleaner {
             is_repair: true,
             ..chunks.replacement(stream, content, intent, entropy).await?
         };
-        self.sweep.orphan_age.postpone(stream.id);
         self.deleter
             .commit(Command::ChunksReplaced(command))
             .await?;
@@ -500,8 +496,10 @@ impl ObjectCleaner {
         let chunks = &self.deleter.chunks;
         let entropy = &*self.handle.parts.entropy;
         let gets = Semaphore::new(GETS_MAX);
+        let state = Box::new(self.handle.view.read(|state, _| state.clone()));
         let checker = SectionChecker {
             chunks,
+            state: &state,
             stream,
             entropy,
             gets: &gets,
@@ -636,7 +634,11 @@ impl ObjectCleaner {
     async fn delete_orphans(&mut self) -> Result<(), Error> {
         let names = self.deleter.chunks.names.clone();
         let mut old = std::mem::take(&mut self.sweep.orphans);
-        old.retain(|(_, id, intent)| self.sweep.orphan_age.is_reached(*id, *intent));
+        let running_ms = self.handle.appender.running_ms().unwrap_or(0);
+        let age = &self.sweep.orphan_age;
+        self.handle.view.read(|state, _| {
+            old.retain(|(_, id, intent)| age.is_reached((state, running_ms), *id, *intent));
+        });
         let mut old: Vec<ObjectKey> = old.into_iter().map(|(key, ..)| key).collect();
         // An orphan may be the last readable key object of its stream.
         let owners = old
@@ -671,14 +673,14 @@ impl ObjectCleaner {
         self.continue_after(None, deleted.map(drop))
     }
 
-    /// Returns whether the bucket has another history that is not discarded. Its pages, and its copies
-    /// of shared records, look like orphans.
+    /// Returns whether the bucket has another history that is not discarded, or this leader has yet to
+    /// find out. The pages of such a history, and its copies of shared records, look like orphans.
     fn has_sibling(&self) -> bool {
+        let is_unknown = self.deleter.period.abandoned.lock().log.is_none();
         let epochs = self.deleter.period.abandoned_epochs.lock().clone();
         self.handle.view.read(|state, _| {
-            epochs
-                .iter()
-                .any(|it| !state.descends_from(*it) && !state.is_discarded(*it))
+            let is_sibling = |it: &u64| !state.descends_from(*it) && !state.is_discarded(*it);
+            (is_unknown && state.epoch() > 0) || epochs.iter().any(is_sibling)
         })
     }
 
