@@ -77,7 +77,8 @@ def pause_ms(system, seconds, fault):
 def catch_up(system, away_seconds, rate):
     """Pauses a follower under load, and then kills it. Returns the seconds from the kill until its new
     process has caught up, which include the restart delay of one second."""
-    with under_load(system, "push", "--rate", rate, "--seconds", 3600) as (load, _, followers):
+    with under_load(system, "append", "--records", 1, "--in-flight", 4096, "--rate", rate,
+                    "--seconds", 3600) as (load, _, followers):
         away = followers[0]
         os.kill(away["pid"], signal.SIGSTOP)
         time.sleep(away_seconds)

@@ -1,11 +1,12 @@
 """The limits of the machine, and the goals that a run is checked against."""
 
-import json
 import mmap
 import os
 import platform
 import re
+import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -19,6 +20,8 @@ from systems import SYNC_DELAY_US
 BANDWIDTH_SECONDS = 2
 # The disk is measured by overwriting a file, as the WAL does with its segments.
 FILE_BYTES, WRITE_BYTES = 512 << 20, 16 << 20
+# The smallest write of a Writer, and how often its sync is measured.
+BLOCK_BYTES, SYNC_SAMPLES = 4096, 500
 
 # The goal for a figure in every row that has it. The syncs leave room for background work and idle blocks.
 GOALS = {SYNCS: 1.1, CHUNKS: 250, ARCHIVE: 250, P99_RISE: 8}
@@ -61,12 +64,24 @@ def disk_bandwidth(directory):
             os.close(descriptor)
 
 
+def synced_write_ms():
+    """Returns the median time to overwrite a block in the working directory, and to sync it."""
+    with tempfile.TemporaryFile(dir=".", buffering=0) as file:
+        def write(index):
+            start = time.perf_counter()
+            os.pwrite(file.fileno(), os.urandom(BLOCK_BYTES), index * BLOCK_BYTES)
+            os.fdatasync(file.fileno())
+            return (time.perf_counter() - start) * 1e3
+        file.write(bytes(SYNC_SAMPLES * BLOCK_BYTES))
+        os.fsync(file.fileno())
+        return round(statistics.median(map(write, range(SYNC_SAMPLES))), 3)
+
+
 def describe_machine(tools):
     """Returns the CPU model, the number of usable cores, and the speed of the disk with and without the delay."""
     def sync_ms(*prefix):
-        command = [*prefix, tools.pyramid, "bench", "machine", "--output=json", tools.scratch]
-        report = subprocess.run(command, cwd=tools.scratch, check=True, stdout=subprocess.PIPE).stdout
-        return json.loads(report)["synced_write_ms"]["p50"]
+        command = [*prefix, sys.executable, Path(__file__).resolve()]
+        return float(subprocess.run(command, cwd=tools.scratch, check=True, stdout=subprocess.PIPE).stdout)
     model = re.search(r"(?m)^model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
     return {"cpu": model[1] if model else platform.machine(), "cores": len(os.sched_getaffinity(0)),
             "sync_ms": sync_ms(), "delayed_sync_ms": sync_ms(tools.slow_sync, str(SYNC_DELAY_US), "syncs"),
@@ -98,3 +113,8 @@ def goals(results):
                     yield line(row, name, column, row.format(name, GOALS[name]), verdict(row, name, value, GOALS[name]))
                 if before is not None and (value * NOISE < before if row.is_rate(name) else value > before * NOISE):
                     yield line(row, name, column, f"{row.format(name, before)} (baseline)", "worse")
+
+
+# The delay of syncs applies to a whole process.
+if __name__ == "__main__":
+    print(synced_write_ms())

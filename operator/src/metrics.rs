@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_membership::admin::METHODS;
 use pyramid_telemetry::metrics::{
     Certificate, Collector, Counter, Counters, Gauge, Histogram, Histograms, Label, Registry,
     Scrape, SeriesKey, Unit, register, register_certificate,
@@ -85,31 +86,23 @@ impl Outcome {
     }
 }
 
-label_enum! {
-    /// An RPC of the Writer's admin API.
-    AdminCall: "method" {
-        GetInfo => "GetInfo",
-        Bootstrap => "Bootstrap",
-        Recover => "Recover",
-        SetDrained => "SetDrained",
-        EndRecoveryWindow => "EndRecoveryWindow",
-        DiscardEpoch => "DiscardEpoch",
-        ConfirmKek => "ConfirmKek",
-        PutStreams => "PutStreams",
-        DeleteStream => "DeleteStream",
-        SetClosed => "SetClosed",
-        PutSubscriptions => "PutSubscriptions",
-        DeleteSubscription => "DeleteSubscription",
-        ListConfig => "ListConfig",
-        ListSubscriptionStats => "ListSubscriptionStats",
-        Adopt => "Adopt",
-        AddLearner => "AddLearner",
-        RemoveLearner => "RemoveLearner",
-        SetAddress => "SetAddress",
-        SetFeatureLevel => "SetFeatureLevel",
-        ContinueFromSurvivor => "ContinueFromSurvivor",
-        ChangeMembership => "ChangeMembership",
-        TransferLeadership => "TransferLeadership",
+/// A method of the Writer's Admin service, and how a call of it has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct AdminCall(&'static str, Outcome);
+
+impl SeriesKey for AdminCall {
+    fn all() -> Vec<Self> {
+        let calls =
+            |method: &&'static str| [Outcome::Ok, Outcome::Error].map(|it| Self(method, it));
+        METHODS.iter().flat_map(calls).collect()
+    }
+
+    fn index(self) -> Option<usize> {
+        Self::all().iter().position(|call| *call == self)
+    }
+
+    fn labels(self) -> Vec<(&'static str, &'static str)> {
+        vec![("method", self.0), (Outcome::NAME, self.1.text())]
     }
 }
 
@@ -185,7 +178,7 @@ pub struct Metrics {
     reconciles: Counters<(Controller, Outcome)>,
     reconcile_duration: Histograms<Controller>,
     leader: Gauge,
-    admin_calls: Counters<(AdminCall, Outcome)>,
+    admin_calls: Counters<AdminCall>,
     pub(crate) drift_corrected: Counter,
     /// The number of certificate requests, by outcome.
     pub issuer_requests: Counters<IssueOutcome>,
@@ -205,8 +198,9 @@ impl Metrics {
     }
 
     /// Records a completed call to a Writer.
-    pub(crate) fn record_admin_call(&self, call: AdminCall, is_ok: bool) {
-        self.admin_calls.inc((call, Outcome::from_success(is_ok)));
+    pub(crate) fn record_admin_call(&self, method: &'static str, is_ok: bool) {
+        self.admin_calls
+            .inc(AdminCall(method, Outcome::from_success(is_ok)));
     }
 
     /// Records whether this replica is the leader. A follower exports no object metrics.
@@ -349,7 +343,7 @@ mod tests {
         let metrics = Metrics::default();
         metrics.record_reconcile(Controller::Stream, true, Duration::from_millis(3));
         metrics.record_reconcile(Controller::Stream, false, Duration::from_millis(3));
-        metrics.record_admin_call(AdminCall::PutStreams, false);
+        metrics.record_admin_call("PutStreams", false);
         metrics.issuer_requests.inc(IssueOutcome::Pod);
         metrics.injections.inc(ReviewOutcome::Port);
         metrics.injection_duration.observe(Duration::from_millis(2));

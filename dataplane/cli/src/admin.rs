@@ -1,22 +1,21 @@
-//! A client for the Writer's Admin service that follows the leader, and builders for its requests.
+//! Calls the Admin service of a Writer's leader with the shared [`Client`], and builds its requests.
 
 pub(crate) mod replicas;
 
-use std::error::Error as _;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, anyhow};
 use bytes::Bytes;
-use pyramid_protocol::pb::v1::admin_client::AdminClient;
+use pyramid_membership::admin::{Client, DeclaredStream, Error, Request};
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{SpiffeId, StreamName};
-use pyramid_runtime::text::error_chain;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
-use tonic::transport::Channel;
+use tokio::time::{Instant, sleep};
 
 use self::replicas::ReplicaClients;
 use crate::certificates::{self, IdentityArg};
+
+/// The maximum number of streams that one Admin call creates.
+pub(crate) const CREATE_BATCH_LEN: usize = 1_000;
 
 /// How long a call is retried across leader changes.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,7 +38,7 @@ pub(crate) enum CallerIdentity {
 #[derive(Clone)]
 pub(crate) struct AdminConnection {
     /// The client for the last known leader.
-    pub(crate) rpc: AdminClient<Channel>,
+    leader: Client,
     replicas: ReplicaClients,
     /// The 16-byte cluster id, which is empty until the replica is bootstrapped.
     pub(crate) cluster_id: Bytes,
@@ -47,19 +46,7 @@ pub(crate) struct AdminConnection {
 }
 
 /// The result of creating or updating a stream.
-pub(crate) enum PutOutcome {
-    Applied { info: pb::StreamInfo, created: bool },
-    Refused(Refusal),
-}
-
-impl PutOutcome {
-    fn refusal(&self) -> Option<&Refusal> {
-        match self {
-            Self::Applied { .. } => None,
-            Self::Refused(refusal) => Some(refusal),
-        }
-    }
-}
+type PutOutcome = Result<DeclaredStream, Refusal>;
 
 /// Returns whether the refusal may be caused by a change of leader.
 fn is_failover(refusal: &Refusal) -> bool {
@@ -72,9 +59,9 @@ impl AdminConnection {
         replicas: ReplicaClients,
         caller: CallerIdentity,
     ) -> anyhow::Result<Self> {
-        let (rpc, info) = replicas.leader().await?;
+        let (leader, info) = replicas.leader().await?;
         Ok(Self {
-            rpc,
+            leader,
             replicas,
             cluster_id: info.cluster_id,
             caller,
@@ -83,41 +70,45 @@ impl AdminConnection {
 
     /// Finds the current leader and returns its status.
     pub(crate) async fn leader_info(&mut self) -> anyhow::Result<pb::GetInfoResponse> {
-        let (rpc, info) = self.replicas.leader().await?;
-        self.rpc = rpc;
+        let (leader, info) = self.replicas.leader().await?;
+        self.leader = leader;
         Ok(info)
     }
 
     /// Sends a request to the leader, and again to the next one if leadership changes. The request
-    /// must be safe to repeat. The outer error means that no leader was found.
-    async fn call<R: Clone, T, F: Future<Output = Result<T, Status>>>(
-        &mut self,
-        request: R,
-        attempt: impl Fn(AdminClient<Channel>, R) -> F,
-    ) -> anyhow::Result<Result<T, Status>> {
+    /// must be safe to repeat.
+    pub(crate) async fn call<R: Request>(&mut self, request: R) -> anyhow::Result<R::Response> {
+        let response = self.retry(move |leader| leader.call(request.clone()));
+        response.await?.map_err(admin_error)
+    }
+
+    /// Works like [`Self::call`], but repeats the request only if it is known to have had no effect.
+    async fn call_at_most_once<R: Request>(&mut self, request: R) -> anyhow::Result<R::Response> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let result = attempt(self.rpc.clone(), request.clone()).await;
-            let refusal = result.as_ref().err().map(Refusal::from_status);
-            if !self.should_retry(refusal.as_ref(), deadline).await? {
-                return Ok(result);
+            let result = self.leader.call(request.clone()).await;
+            let refusal = result.as_ref().err().map(|it| &it.refusal);
+            let refusal = refusal.filter(|it| it.effect() == pb::Effect::NoEffect);
+            if !self.should_retry(refusal, deadline).await? {
+                return result.map_err(admin_error);
             }
         }
     }
 
-    /// Works like [`Self::call`], but repeats the request only if it is known to have had no effect.
-    async fn call_at_most_once<R: Clone, T, F: Future<Output = Result<T, Status>>>(
+    /// Repeats `attempt` with the next leader if leadership changes. The outer error means that no
+    /// leader was found.
+    async fn retry<T, F: Future<Output = Result<T, Error>>>(
         &mut self,
-        request: R,
-        attempt: impl Fn(AdminClient<Channel>, R) -> F,
-    ) -> anyhow::Result<T> {
+        attempt: impl Fn(Client) -> F,
+    ) -> anyhow::Result<Result<T, Error>> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
-            let result = attempt(self.rpc.clone(), request.clone()).await;
-            let refusal = result.as_ref().err().map(Refusal::from_status);
-            let refusal = refusal.filter(|it| it.effect() == pb::Effect::NoEffect);
-            if !self.should_retry(refusal.as_ref(), deadline).await? {
-                return result.map_err(status_error);
+            let error = match attempt(self.leader.clone()).await {
+                Ok(response) => return Ok(Ok(response)),
+                Err(error) => error,
+            };
+            if !self.should_retry(Some(&error.refusal), deadline).await? {
+                return Ok(Err(error));
             }
         }
     }
@@ -158,13 +149,7 @@ impl AdminConnection {
         let request = pb::GetStreamConfigRequest {
             name: name.to_string(),
         };
-        let get =
-            |mut rpc: AdminClient<_>, request| async move { rpc.get_stream_config(request).await };
-        match self.call(request, get).await? {
-            Ok(found) => Ok(Some(found.into_inner())),
-            Err(status) if Refusal::from_status(&status).reason() == Reason::NotFound => Ok(None),
-            Err(status) => Err(status_error(status)),
-        }
+        if_found(self.retry(|leader| leader.call(request.clone())).await?)
     }
 
     /// Stops or resumes all appends.
@@ -173,11 +158,7 @@ impl AdminConnection {
             cluster_id: self.cluster_id.clone(),
             drained,
         };
-        let set = self.call(
-            request,
-            |mut rpc, it| async move { rpc.set_drained(it).await },
-        );
-        set.await?.map(drop).map_err(status_error)
+        self.call(request).await.map(drop)
     }
 
     /// Has the objects deleted that only a recovery to an earlier time needs.
@@ -186,10 +167,7 @@ impl AdminConnection {
             cluster_id: self.cluster_id.clone(),
             expected_ended_index: None,
         };
-        let end = self.call(request, |mut rpc, it| async move {
-            rpc.end_recovery_window(it).await
-        });
-        end.await?.map(drop).map_err(status_error)
+        self.call(request).await.map(drop)
     }
 
     /// Gives up the abandoned records of an epoch.
@@ -198,11 +176,7 @@ impl AdminConnection {
             cluster_id: self.cluster_id.clone(),
             epoch: Some(epoch),
         };
-        let discard = self.call(
-            request,
-            |mut rpc, it| async move { rpc.discard_epoch(it).await },
-        );
-        discard.await?.map(drop).map_err(status_error)
+        self.call(request).await.map(drop)
     }
 
     /// Returns all configured objects of a kind, sorted by name.
@@ -210,25 +184,14 @@ impl AdminConnection {
         &mut self,
         kind: &str,
     ) -> anyhow::Result<Vec<pb::ConfiguredObject>> {
-        let mut found = Vec::new();
-        let mut after = String::new();
-        loop {
-            let request = pb::ListConfigRequest { after, limit: 0 };
-            let page = self.call(
-                request,
-                |mut rpc, it| async move { rpc.list_config(it).await },
-            );
-            let page = page.await?.map_err(status_error)?.into_inner();
-            found.extend(
-                page.objects
-                    .into_iter()
-                    .filter(|object| object.kind == kind),
-            );
-            if page.next.is_empty() {
-                return Ok(found);
-            }
-            after = page.next;
-        }
+        let listed = self.retry(|leader| async move {
+            let mut found = Vec::new();
+            leader.list_config(&mut |page| found.extend(page)).await?;
+            Ok(found)
+        });
+        let mut found = listed.await?.map_err(admin_error)?;
+        found.retain(|object| object.kind == kind);
+        Ok(found)
     }
 
     /// Returns the declaration of a subscription, or `None` if it does not exist.
@@ -239,40 +202,27 @@ impl AdminConnection {
         let request = pb::GetSubscriptionRequest {
             name: name.to_owned(),
         };
-        let get = |mut rpc: AdminClient<_>, it| {
-            with_deadline(async move { rpc.get_subscription(it).await })
-        };
-        match self.call(request, get).await? {
-            Ok(found) => Ok(found.into_inner().subscription),
-            Err(status) if Refusal::from_status(&status).reason() == Reason::NotFound => Ok(None),
-            Err(status) => Err(status_error(status)),
-        }
+        let get = |leader: Client| leader.with_timeout(RESPONSE_TIMEOUT).call(request.clone());
+        Ok(if_found(self.retry(get).await?)?.and_then(|found| found.subscription))
     }
 
     /// Returns the lag and delivery state of the requested subscriptions, from all pages.
     pub(crate) async fn subscription_stats(
         &mut self,
-        mut request: pb::ListSubscriptionStatsRequest,
+        request: pb::ListSubscriptionStatsRequest,
     ) -> anyhow::Result<Vec<pb::SubscriptionStats>> {
-        let list = |mut rpc: AdminClient<_>, it| {
-            with_deadline(async move { rpc.list_subscription_stats(it).await })
-        };
-        let mut found = Vec::new();
-        loop {
-            let page = self
-                .call(request.clone(), list)
-                .await?
-                .map_err(status_error)?
-                .into_inner();
-            let last = page
-                .subscriptions
-                .last()
-                .filter(|_| page.more)
-                .map(|it| it.name.clone());
-            found.extend(page.subscriptions);
-            let Some(last) = last else { return Ok(found) };
-            request.after = last;
-        }
+        let listed = self.retry(|leader| {
+            let request = request.clone();
+            async move {
+                let mut found = Vec::new();
+                let leader = leader.with_timeout(RESPONSE_TIMEOUT);
+                leader
+                    .list_subscription_stats(request, &mut |page| found.extend(page))
+                    .await?;
+                Ok(found)
+            }
+        });
+        listed.await?.map_err(admin_error)
     }
 
     /// Creates or updates one stream.
@@ -289,64 +239,43 @@ impl AdminConnection {
         streams: Vec<pb::PutStream>,
     ) -> anyhow::Result<Vec<PutOutcome>> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
-        let mut outcomes = self.try_put_streams(streams.clone()).await?;
-        for (put, outcome) in streams.into_iter().zip(&mut outcomes) {
-            while self.should_retry(outcome.refusal(), deadline).await? {
-                let retried = self.try_put_streams(vec![put.clone()]).await?.pop();
-                *outcome =
-                    retried.context("the Writer returned no result for the Admin request")?;
+        let results = self.try_put_streams(&streams).await?;
+        let mut outcomes = Vec::new();
+        for (put, mut result) in streams.into_iter().zip(results) {
+            while self.should_retry(result.as_ref().err(), deadline).await? {
+                let retried = self
+                    .try_put_streams(std::slice::from_ref(&put))
+                    .await?
+                    .pop();
+                result = retried.context("the Writer returned no result for the Admin request")?;
             }
             // An earlier attempt may have created the stream before a failover lost its response.
             let is_create = put.expected.as_ref().is_some_and(|it| it.uid.is_empty());
-            let exists = outcome
-                .refusal()
-                .is_some_and(|it| it.reason() == Reason::AlreadyExists);
             if is_create
-                && exists
+                && result
+                    .as_ref()
+                    .is_err_and(|it| it.reason() == Reason::AlreadyExists)
                 && !self.replicas.is_single()
                 && let Some(config) = self.stream_config(&put.name.parse()?).await?
-                && let Some(info) = config.stream.filter(|_| config.object == put.object)
+                && let Some(stream) = config.stream.filter(|_| config.object == put.object)
             {
-                *outcome = PutOutcome::Applied {
-                    info,
+                result = Ok(DeclaredStream {
+                    stream,
                     created: false,
-                };
+                });
             }
+            outcomes.push(result);
         }
         Ok(outcomes)
     }
 
     async fn try_put_streams(
         &mut self,
-        streams: Vec<pb::PutStream>,
+        streams: &[pb::PutStream],
     ) -> anyhow::Result<Vec<PutOutcome>> {
         let cluster_id = self.cluster_id.clone();
-        let expected = streams.len();
-        let request = pb::PutStreamsRequest {
-            cluster_id,
-            streams,
-        };
-        let response = self.call(
-            request,
-            |mut rpc, it| async move { rpc.put_streams(it).await },
-        );
-        let results = response.await?.map_err(status_error)?.into_inner().results;
-        ensure!(
-            results.len() == expected,
-            "the Writer returned {} of {expected} results",
-            results.len()
-        );
-        let put = |put: pb::PutStreamResult| match put.result {
-            Some(pb::put_stream_result::Result::Stream(info)) => Ok(PutOutcome::Applied {
-                info,
-                created: put.created,
-            }),
-            Some(pb::put_stream_result::Result::Refused(refusal)) => {
-                Ok(PutOutcome::Refused(refusal))
-            }
-            None => bail!("the Writer returned an empty result for the Admin request"),
-        };
-        results.into_iter().map(put).collect()
+        let put = |leader: Client| leader.put_streams(cluster_id.clone(), streams.to_vec());
+        self.retry(put).await?.map_err(admin_error)
     }
 
     /// Creates or updates subscriptions. Returns the refusal of each one, in request order.
@@ -354,23 +283,18 @@ impl AdminConnection {
         &mut self,
         subscriptions: Vec<pb::PutSubscription>,
     ) -> anyhow::Result<Vec<Option<Refusal>>> {
-        let request = pb::PutSubscriptionsRequest {
-            cluster_id: self.cluster_id.clone(),
-            subscriptions,
-        };
-        let refusals = self.call(request, |mut rpc, request| async move {
-            let results = rpc.put_subscriptions(request).await?.into_inner().results;
-            let refusals: Vec<_> = results.into_iter().map(|result| result.refused).collect();
-            if let Some(refusal) = refusals
-                .iter()
-                .flatten()
-                .find(|refusal| is_failover(refusal))
-            {
-                return Err(refusal.clone().into_status());
+        let cluster_id = self.cluster_id.clone();
+        let refusals = self.retry(|leader| {
+            let refusals = leader.put_subscriptions(cluster_id.clone(), subscriptions.clone());
+            async move {
+                let refusals = refusals.await?;
+                match refusals.iter().flatten().find(|it| is_failover(it)) {
+                    Some(refusal) => Err(refusal.clone().into()),
+                    None => Ok(refusals),
+                }
             }
-            Ok(refusals)
         });
-        refusals.await?.map_err(status_error)
+        refusals.await?.map_err(admin_error)
     }
 
     /// Deletes a subscription, unless another object has declared it since.
@@ -386,13 +310,8 @@ impl AdminConnection {
             name: name.to_owned(),
             object,
         };
-        let removed = self.call(request, |mut rpc, it| async move {
-            rpc.delete_subscription(it).await
-        });
-        let removed = removed
+        self.call(request)
             .await
-            .and_then(|removed| removed.map_err(status_error));
-        removed
             .map(drop)
             .with_context(|| format!("delete subscription {name}"))
     }
@@ -408,10 +327,7 @@ impl AdminConnection {
             cluster_id,
             request,
         };
-        let removed = self.call(request, |mut rpc, it| async move {
-            rpc.remove_producers(it).await
-        });
-        Ok(removed.await?.map_err(status_error)?.into_inner().removed)
+        Ok(self.call(request).await?.removed)
     }
 
     /// Returns all cursors of a stream, ordered by name.
@@ -428,11 +344,7 @@ impl AdminConnection {
                 stream: stream.to_string(),
                 after,
             };
-            let page = self.call(
-                request,
-                |mut rpc, it| async move { rpc.list_cursors(it).await },
-            );
-            let page = page.await?.map_err(status_error)?.into_inner();
+            let page = self.call(request).await?;
             let is_last = !page.more || page.cursors.is_empty();
             cursors.extend(page.cursors);
             if is_last {
@@ -453,10 +365,7 @@ impl AdminConnection {
             request,
         };
         // Repeating a change that took effect would move back a cursor that has advanced since.
-        let changed = self.call_at_most_once(request, |mut rpc, it| async move {
-            rpc.change_cursors(it).await
-        });
-        Ok(changed.await?.into_inner().changed)
+        Ok(self.call_at_most_once(request).await?.changed)
     }
 
     /// Moves an at-least-once subscription back, and returns the number of shards that have moved.
@@ -465,9 +374,7 @@ impl AdminConnection {
             cluster_id: self.cluster_id.clone(),
             request: Some(request),
         };
-        let moved =
-            self.call_at_most_once(request, |mut rpc, it| async move { rpc.replay(it).await });
-        Ok(moved.await?.into_inner().moved_shards)
+        Ok(self.call_at_most_once(request).await?.moved_shards)
     }
 
     /// Deletes a stream and returns the number of its objects that remain in the object store.
@@ -482,56 +389,37 @@ impl AdminConnection {
             name: name.to_string(),
             stream_id,
         };
-        let removed = self.call(
-            request,
-            |mut rpc, it| async move { rpc.delete_stream(it).await },
-        );
-        let removed = removed
-            .await
-            .and_then(|removed| removed.map_err(status_error));
+        let removed = self.call(request).await;
         Ok(removed
             .with_context(|| format!("remove stream {name}"))?
-            .into_inner()
             .objects_left)
     }
 }
 
-/// Fails a call to a Writer that keeps its connection alive, but is too busy to respond.
-async fn with_deadline<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let elapsed = |_| format!("timed out after {} s", RESPONSE_TIMEOUT.as_secs());
-    timeout(RESPONSE_TIMEOUT, call)
-        .await
-        .map_err(elapsed)
-        .map_err(Status::deadline_exceeded)?
+/// Returns `None` if the Writer does not know the object that was requested.
+fn if_found<T>(result: Result<T, Error>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(error) if error.refusal.reason() == Reason::NotFound => Ok(None),
+        result => result.map(Some).map_err(admin_error),
+    }
 }
 
-/// Converts the status of a failed Admin call into an error with the Writer's message.
-#[expect(
-    clippy::needless_pass_by_value,
-    reason = "the signature suits `map_err`"
-)]
-pub(crate) fn status_error(status: Status) -> anyhow::Error {
-    let refusal = Refusal::from_status(&status);
-    if refusal.reason() == Reason::Denied {
-        return anyhow!(
-            "{}; pass --tls with an operator certificate",
-            refusal.message
-        );
-    }
-    if refusal.reason() == Reason::NotLeader {
-        return anyhow!(
-            "{}; list the Admin addresses of all replicas in --admin",
-            refusal.message
-        );
-    }
-    if refusal.reason() == Reason::Unavailable && Refusal::from_trailer(&status).is_none() {
-        let cause = status.source().map_or(refusal.message, error_chain);
-        return anyhow!(
-            "the Writer did not respond ({cause}); it may be overloaded or restarting, so check its \
+/// Converts a failed Admin call into an error with the Writer's message, and what to do about it.
+pub(crate) fn admin_error(error: impl Into<Error>) -> anyhow::Error {
+    let error: Error = error.into();
+    let message = &error.refusal.message;
+    if error.is_unreachable() {
+        anyhow!(
+            "the Writer did not respond ({message}); it may be overloaded or restarting, so check its \
              log and CPU usage, and run the command again"
-        );
+        )
+    } else if error.refusal.reason() == Reason::Denied {
+        anyhow!("{message}; pass --tls with an operator certificate")
+    } else if error.refusal.reason() == Reason::NotLeader {
+        anyhow!("{message}; list the Admin addresses of all replicas in --admin")
+    } else {
+        anyhow!(error.refusal.message)
     }
-    anyhow!(refusal.message)
 }
 
 /// Builds a request that creates a stream and fails if it already exists.
@@ -551,27 +439,6 @@ pub(crate) fn create_request(
         settings: Some(settings),
         permissions: Some(permissions),
         expected: Some(pb::ObjectRef::default()),
-    }
-}
-
-/// Builds a subscription that pushes a whole stream to every pusher of these identities.
-pub(crate) fn subscription_request(
-    name: String,
-    stream: &StreamName,
-    service_accounts: Vec<String>,
-) -> pb::PutSubscription {
-    pb::PutSubscription {
-        object: Some(pb::ObjectRef {
-            uid: name.clone(),
-            generation: 1,
-            ..Default::default()
-        }),
-        name,
-        streams: vec![stream.to_string()],
-        start_from: pb::StartFrom::Earliest.into(),
-        mode: pb::DeliveryMode::Broadcast.into(),
-        service_accounts,
-        ..pb::PutSubscription::default()
     }
 }
 
@@ -643,23 +510,12 @@ pub(crate) fn update_request(
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn missing_response_is_explained() {
-        let respond_after = |delay| {
-            with_deadline(async move {
-                sleep(delay).await;
-                Ok(())
-            })
-        };
-        respond_after(RESPONSE_TIMEOUT - RETRY_DELAY).await.unwrap();
-        let error = status_error(
-            respond_after(RESPONSE_TIMEOUT + RETRY_DELAY)
-                .await
-                .unwrap_err(),
-        );
-        let expected = "the Writer did not respond (timed out after 20 s); it may be overloaded";
+    #[test]
+    fn missing_response_is_explained() {
+        let error = admin_error(tonic::Status::deadline_exceeded("timed out"));
+        let expected = "the Writer did not respond (timed out); it may be overloaded";
         assert!(error.to_string().starts_with(expected), "{error}");
         let refused = Refusal::new(Reason::Unavailable, "starting").into_status();
-        assert_eq!(status_error(refused).to_string(), "starting");
+        assert_eq!(admin_error(refused).to_string(), "starting");
     }
 }

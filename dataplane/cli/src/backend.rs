@@ -4,6 +4,8 @@
 //! selects a Writer, the working directory has no `pyramid dev`, and the CLI is not running in a
 //! pod. When invoked as `kubectl pyramid`, the CLI also ignores a local `pyramid dev`.
 
+use std::path::Path;
+
 use anyhow::bail;
 use pyramid_protocol::StreamName;
 
@@ -48,6 +50,10 @@ impl BackendArgs {
             return Ok(Backend::Cluster(self.cluster));
         }
         Ok(Backend::Writer(Box::new(self.writer.target()?)))
+    }
+
+    pub(crate) fn data_dir(&self) -> &Path {
+        self.writer.data_dir()
     }
 
     /// Returns the flags with which another command selects the same system.
@@ -135,6 +141,6 @@ impl Args {
 /// `kubectl pyramid` runs an executable named `kubectl-pyramid`.
 fn is_called_by_kubectl() -> bool {
     let name = std::env::args_os().next().map(std::path::PathBuf::from);
-    let name = name.as_deref().and_then(std::path::Path::file_name);
+    let name = name.as_deref().and_then(Path::file_name);
     name.is_some_and(|name| name.to_string_lossy().starts_with("kubectl-"))
 }

@@ -9,20 +9,16 @@
 //! it is on localhost and serves plaintext.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use pyramid_client::{Client, connection};
+use pyramid_client::{Client, connection, read};
 use pyramid_protocol::pb::DISK_ID_KEY;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{SpiffeId, StreamName};
-use pyramid_pusher::application::Target;
-use pyramid_pusher::config::Timing;
-use pyramid_pusher::health::Readiness;
 use pyramid_runtime::SystemClock;
 use pyramid_runtime::net::{self, BoxIo, Connect, TcpConnect};
 use pyramid_storage::{Fetcher, HttpSettings};
@@ -40,6 +36,9 @@ use crate::output::shell_quote;
 const DEFAULT_WRITER_ADDRESS: &str = "127.0.0.1:7400";
 const DEFAULT_ADMIN_ADDRESS: &str = "127.0.0.1:7402";
 const DEFAULT_PUSHER_URL: &str = "http://127.0.0.1:7410";
+
+/// A read that does not follow its stream fails after being disconnected for this long.
+pub(crate) const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const HELP_HEADING: &str = "Connection options";
 
@@ -106,12 +105,12 @@ pub(crate) struct ChunkArgs {
     /// PEM file with the CA certificates of the object store. Default: the CA file that `pyramid
     /// dev` uses, or the system trust store.
     #[arg(long, env = "PYRAMID_STORE_CA", value_name = "FILE")]
-    store_ca: Option<PathBuf>,
+    pub(crate) store_ca: Option<PathBuf>,
 
     /// Allow fetching chunks over plain HTTP. Chunks are still encrypted and verified. Enabled
     /// automatically if `pyramid dev` uses an HTTP endpoint.
     #[arg(long, env = "PYRAMID_STORE_HTTP")]
-    store_http: bool,
+    pub(crate) store_http: bool,
 }
 
 impl ChunkArgs {
@@ -484,43 +483,6 @@ impl WriterTarget {
             fetcher => fetcher.context("--store-ca"),
         }
     }
-
-    /// Returns the configuration of a pusher that delivers one subscription to a local application,
-    /// using the caller's identity.
-    pub(crate) fn pusher(
-        &self,
-        subscription: String,
-        application: SocketAddr,
-        chunks: ChunkArgs,
-    ) -> pyramid_pusher::Config {
-        let dev = self.dev.as_ref();
-        let HttpSettings {
-            ca_file,
-            allows_plain_http,
-        } = chunks.settings(dev);
-        pyramid_pusher::Config {
-            writers: self.writers.clone(),
-            subscriptions: vec![pyramid_pusher::config::Subscription {
-                name: subscription,
-                application: Target::grpc(application.to_string()),
-            }],
-            pod: "pyramid".to_owned(),
-            local: None,
-            kafka: None,
-            ops: None,
-            readiness: Readiness::Local,
-            store_dir: dev.and_then(|dev| dev.objects.clone()),
-            tls: self
-                .tls
-                .as_ref()
-                .map(|credentials| credentials.user.clone()),
-            object_store_ca: ca_file,
-            object_store_http: allows_plain_http,
-            pushes_max: pyramid_pusher::config::DEFAULT_PUSHES_MAX,
-            memory_bytes: pyramid_pusher::DEFAULT_MEMORY_BYTES,
-            timing: Timing::DEFAULT,
-        }
-    }
 }
 
 /// Adds a hint on how to start a Writer if nothing is listening.
@@ -821,6 +783,29 @@ pub(crate) fn managed_by_operator_error() -> anyhow::Error {
         "on a Kubernetes cluster, streams, subscriptions and permissions are managed as objects; \
          use `kubectl get streams`, `kubectl get psub -o wide` or `kubectl edit stream`"
     )
+}
+
+/// Explains a failed read, with the offset at which it would succeed.
+pub(crate) fn read_error(
+    name: &StreamName,
+    access: AccessMethod,
+    error: read::Error,
+) -> anyhow::Error {
+    let read::Error::Refused(refusal) = error else {
+        return error.into();
+    };
+    match (refusal.reason(), &refusal.detail) {
+        (Reason::Trimmed, Some(pb::refusal::Detail::FirstOffset(first))) => {
+            anyhow!("{}; resume with --from {first}", refusal.message)
+        }
+        (Reason::AheadOfStream, Some(pb::refusal::Detail::NextOffset(next))) => {
+            anyhow!(
+                "the offset is beyond the end of stream {name}, whose next offset is {next}; use \
+                 --from {next} to start there"
+            )
+        }
+        _ => explain_refusal(name, access, &refusal),
+    }
 }
 
 #[cfg(test)]

@@ -24,6 +24,9 @@ use crate::output::{Output, print_notice};
 pub(crate) const LOST_CURSORS: &str =
     "the stream had lost cursors, which you must set in a copy by hand";
 
+const NOT_AN_EXPORT: &str =
+    "the input lacks the first line of an export; import the whole output of `pyramid export`";
+
 /// A line that is not a record. Each list has a line per item, because lines have a maximum length.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "export", rename_all = "snake_case")]
@@ -168,7 +171,7 @@ pub(crate) struct ExportMetadata {
     pub(crate) notices: Vec<String>,
 }
 
-/// Checks that the lines of an import are one whole export, or records without any marker.
+/// Checks that the lines of an import are one whole export.
 #[derive(Debug, Default)]
 pub(crate) struct ExportChecker {
     phase: Phase,
@@ -180,7 +183,6 @@ pub(crate) struct ExportChecker {
 enum Phase {
     #[default]
     Empty,
-    PlainRecords,
     Started,
     Ended,
 }
@@ -193,9 +195,7 @@ impl ExportChecker {
 
     pub(crate) fn record(&mut self) -> anyhow::Result<()> {
         self.count_line()?;
-        if self.phase == Phase::Empty {
-            self.phase = Phase::PlainRecords;
-        }
+        ensure!(self.is_open(), NOT_AN_EXPORT);
         Ok(())
     }
 
@@ -207,9 +207,7 @@ impl ExportChecker {
             Marker::Start { .. } => {
                 bail!("an export starts within the input; import it separately")
             }
-            _ if !self.is_open() => {
-                bail!("the export lacks its first line; copy or export it again")
-            }
+            _ if !self.is_open() => bail!(NOT_AN_EXPORT),
             Marker::Gap { .. } | Marker::Warning { .. } => {}
             Marker::Cursor { name, value } => self.metadata.cursors.push(pb::SetCursor {
                 name,
@@ -237,7 +235,7 @@ impl ExportChecker {
                  command",
                 self.line_count
             ),
-            Phase::PlainRecords | Phase::Ended => Ok(self.metadata),
+            Phase::Ended => Ok(self.metadata),
         }
     }
 

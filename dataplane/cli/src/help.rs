@@ -60,17 +60,16 @@ const HIDDEN: [(&[&str], &[&str]); 5] = [
     (
         &["admin"],
         &[
+            "export",
             "stream accept-loss",
             "stream erase",
             "stream erasures",
-            "stream export",
             "stream info",
             "stream list",
             "stream read",
             "stream seal",
             "stream tail",
             "stream trim",
-            "tail",
         ],
     ),
     // This only writes a file.

@@ -93,8 +93,6 @@ enum Command {
     Dev(Box<dev::Args>),
     /// Manage streams, and append and read records.
     Stream(Box<stream::Args>),
-    /// Print the last records of a stream (alias for `pyramid stream tail`).
-    Tail(Box<stream::TailCommand>),
     /// Show the lag of subscriptions, pause them, and retry or skip records.
     Sub(sub::Args),
     /// Show streams, records and lag in the browser.
@@ -117,7 +115,7 @@ enum Command {
     Drain(drain::Args),
     /// Recover a Writer from its object store and key file.
     Recover(Box<recover::Args>),
-    /// Print a stream from the object store as it was at an earlier time, without changing anything.
+    /// Print a stream for an import, from its Writer or from the bucket.
     Export(Box<export::Args>),
     /// Give up the records that a recovery has left out, so that the Writer deletes them.
     Discard(discard::Args),
@@ -126,7 +124,7 @@ enum Command {
     /// Diagnose a Pyramid installation on Kubernetes and suggest fixes.
     #[cfg(feature = "kubernetes")]
     InstallCheck(install_check::Args),
-    /// Run benchmarks.
+    /// Measure how fast a Writer appends.
     Bench(Box<bench::Args>),
     /// Generate a shell completion script.
     Completion(CompletionArgs),
@@ -153,7 +151,6 @@ fn main() -> ExitCode {
             Command::Export(args) => Box::pin(export::run(*args, &mut output)).await,
             Command::Dev(args) => Box::pin(dev::run(*args, &mut output)).await,
             Command::Stream(args) => Box::pin(stream::run(*args, &mut output)).await,
-            Command::Tail(args) => Box::pin(stream::tail(*args, &mut output)).await,
             Command::Discard(args) => Box::pin(discard::run(args, &mut output)).await,
             Command::Drain(args) => Box::pin(drain::run(args, &mut output)).await,
             Command::Keys(args) => Box::pin(keys::run(args, &mut output)).await,

@@ -1,30 +1,27 @@
-//! Founds a Writer with several replicas, and changes its members, through the `Admin` service.
+//! The [`admin`] client of a Writer, and the procedures that found a Writer with several replicas
+//! and change its members.
 //!
 //! A Writer always starts with one replica. Founding, growing, shrinking and replacing then all
 //! repeat the steps of [`plan`].
 
 #![warn(missing_docs)]
 
+pub mod admin;
 pub mod plan;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{join_all, select_ok};
-use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
-use tonic::codegen::{Body, StdError};
-use tonic::transport::Channel;
 
+use self::admin::Client;
 use self::plan::{Step, Volume, WantedVoter};
 
 /// A change fails when it has met nothing but problems for this long.
 pub const PROBLEM_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// A replica that does not report its status within this time counts as unreachable.
-const INFO_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long one step may take. Adopting a replica creates its log.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,7 +36,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct NewReplica {
     /// A client of its `Admin` service.
-    pub admin: AdminClient<Channel>,
+    pub admin: Client,
     /// The `host:port` at which the other replicas reach its Raft service.
     pub raft_address: String,
     /// The `host:port` at which clients reach its Writer service.
@@ -50,7 +47,7 @@ pub struct NewReplica {
 #[derive(Clone, Debug, Default)]
 pub struct MemberChange {
     /// Clients of the current members, among which the leader is found.
-    pub members: Vec<AdminClient<Channel>>,
+    pub members: Vec<Client>,
     /// The replicas that become or stay voters. Each replaces a member that had its Raft address.
     pub add: Vec<NewReplica>,
     /// The node ids of the voters and learners to remove.
@@ -70,12 +67,7 @@ pub async fn bootstrap(
     replicas: &[NewReplica],
     progress: impl FnMut(&str),
 ) -> Result<pb::GetInfoResponse, Status> {
-    let infos = join_all(
-        replicas
-            .iter()
-            .map(|replica| fetch_info(replica.admin.clone())),
-    )
-    .await;
+    let infos = join_all(replicas.iter().map(|replica| replica.admin.fetch_status())).await;
     let infos = infos.into_iter().collect::<Result<Vec<_>, _>>()?;
     let Some(first) = replicas.first() else {
         return Err(Refusal::new(Reason::Invalid, "no replica is listed").into());
@@ -117,7 +109,7 @@ pub async fn bootstrap(
         cluster_id: Bytes::copy_from_slice(&cluster_id),
         ..Default::default()
     };
-    first.admin.clone().bootstrap(request).await?;
+    first.admin.call(request).await?;
     // A single replica gets its addresses when it grows, so it needs no Raft port until then.
     let add = if replicas.len() == 1 {
         Vec::new()
@@ -181,14 +173,14 @@ impl MemberChange {
     }
 
     async fn take_step(&self) -> Result<Outcome, Status> {
-        let (mut rpc, leader) = self.find_leader().await?;
+        let (mut client, leader) = self.find_leader().await?;
         let wanted = self.wanted_voters(&leader).await?;
         let step = plan::next_step(&leader, &wanted, |id| !self.remove.contains(&id));
         if let Step::Adopt { index, .. } = step {
-            rpc = self
+            client = self
                 .add
                 .get(index)
-                .map_or(rpc, |replica| replica.admin.clone());
+                .map_or(client, |replica| replica.admin.clone());
         }
         match step {
             Step::Done => Ok(Outcome::Done(Box::new(leader))),
@@ -206,23 +198,20 @@ impl MemberChange {
             | Step::Adopt { .. }
             | Step::AddLearner(_)
             | Step::Transfer(_)
-            | Step::ChangeVoters(_)) => call(&mut rpc, &leader, step).await.map(Outcome::Took),
+            | Step::ChangeVoters(_)) => Ok(Outcome::Took(client.take_step(&leader, step).await?)),
         }
     }
 
-    async fn find_leader(&self) -> Result<(AdminClient<Channel>, pb::GetInfoResponse), Status> {
+    async fn find_leader(&self) -> Result<(Client, pb::GetInfoResponse), Status> {
         let all = self
             .members
             .iter()
             .chain(self.add.iter().map(|replica| &replica.admin));
-        let ask = |rpc: &AdminClient<Channel>| {
-            let rpc = rpc.clone();
+        let ask = |client: &Client| {
+            let client = client.clone();
             Box::pin(async move {
-                let info = fetch_info(rpc.clone())
-                    .await
-                    .ok()
-                    .filter(|info| info.leader);
-                info.map(|info| (rpc, info)).ok_or(())
+                let info = client.fetch_status().await.ok().filter(|info| info.leader);
+                info.map(|info| (client, info)).ok_or(())
             })
         };
         let asking: Vec<_> = all.map(ask).collect();
@@ -248,8 +237,8 @@ impl MemberChange {
             writer_address,
         } in self.add.iter().cloned()
         {
-            let info = fetch_info(admin).await.map_err(|status| {
-                let refusal = Refusal::from_status(&status);
+            let info = admin.fetch_status().await.map_err(|error| {
+                let refusal = error.refusal;
                 let message = format!("query the replica at {writer_address}: {}", refusal.message);
                 Refusal { message, ..refusal }
             })?;
@@ -295,90 +284,6 @@ enum Outcome {
     Done(Box<pb::GetInfoResponse>),
     Took(String),
     Waits(String),
-}
-
-/// Makes the call of a step, and describes its effect. `rpc` must lead to the empty replica for
-/// [`Step::Adopt`], and otherwise to the replica that has sent `leader`.
-///
-/// # Errors
-///
-/// Returns the status of the call.
-pub async fn call<T>(
-    rpc: &mut AdminClient<T>,
-    leader: &pb::GetInfoResponse,
-    step: Step,
-) -> Result<String, Status>
-where
-    T: tonic::client::GrpcService<tonic::body::Body>,
-    T::ResponseBody: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
-{
-    let cluster_id = leader.cluster_id.clone();
-    Ok(match step {
-        Step::Done | Step::Wait(_) | Step::Blocked(_) | Step::Wipe(_) => String::new(),
-        Step::SetAddress(replica) => {
-            let text = format!(
-                "replica {} has the address {}",
-                replica.node_id, replica.writer_address
-            );
-            rpc.set_address(pb::SetAddressRequest {
-                cluster_id,
-                replica: Some(replica),
-            })
-            .await?;
-            text
-        }
-        Step::RemoveLearner(node_id) => {
-            rpc.remove_learner(pb::RemoveLearnerRequest {
-                cluster_id,
-                node_id,
-            })
-            .await?;
-            format!("removed the learner {node_id}")
-        }
-        Step::Adopt { node_id, .. } => {
-            rpc.adopt(pb::AdoptRequest {
-                cluster_id,
-                node_id,
-            })
-            .await?;
-            format!("created the log of replica {node_id}")
-        }
-        Step::AddLearner(replica) => {
-            let text = format!(
-                "replica {} at {} is a learner",
-                replica.node_id, replica.writer_address
-            );
-            rpc.add_learner(pb::AddLearnerRequest {
-                cluster_id,
-                replica: Some(replica),
-            })
-            .await?;
-            text
-        }
-        Step::Transfer(to) => {
-            rpc.transfer_leadership(pb::TransferLeadershipRequest { cluster_id, to })
-                .await?;
-            format!("replica {to} is the leader")
-        }
-        Step::ChangeVoters(voters) => {
-            let ids: Vec<String> = voters.iter().map(u64::to_string).collect();
-            let expected_config_index = leader.config_index;
-            rpc.change_membership(pb::ChangeMembershipRequest {
-                cluster_id,
-                voters,
-                expected_config_index,
-            })
-            .await?;
-            format!("the voters are {}", ids.join(", "))
-        }
-    })
-}
-
-async fn fetch_info(mut rpc: AdminClient<Channel>) -> Result<pb::GetInfoResponse, Status> {
-    let response = timeout(INFO_TIMEOUT, rpc.get_info(pb::GetInfoRequest {})).await;
-    Ok(response
-        .map_err(|_| unavailable("the replica does not respond"))??
-        .into_inner())
 }
 
 fn unavailable(message: &str) -> Status {

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 import unittest
+import uuid
 from pathlib import Path
 
 import httpx
@@ -59,6 +60,12 @@ class TestCase(unittest.TestCase):
 
     def records(self, stream):
         return [json.loads(line) for line in self.pyramid("stream", "read", stream, "--output=json").splitlines()]
+
+    def import_records(self, stream, records):
+        """Appends whole records in their JSON form, as the lines of an export."""
+        end = {"export": "end", "first_offset": 0, "next_offset": len(records), "line_count": len(records) + 2}
+        lines = map(json.dumps, [{"export": "start", "stream": stream}, *records, end])
+        self.pyramid("stream", "append", stream, "--import", f"--producer={uuid.uuid4()}", input="\n".join(lines))
 
     def wait_applied(self, stream):
         """Waits until all applications have the whole stream."""

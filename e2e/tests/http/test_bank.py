@@ -39,7 +39,7 @@ class Bank(TestCase):
         self.addCleanup(dev.wait)
         self.addCleanup(dev.terminate)
         events = [{"key": it, "value": json.dumps({"command": it, "cents": OPENING_CENTS})} for it in ACCOUNTS]
-        self.pyramid("stream", "append", "accounts", "--import", input="\n".join(map(json.dumps, events)))
+        self.import_records("accounts", events)
         self.wait_applied("accounts")
 
     def kill_leader(self):

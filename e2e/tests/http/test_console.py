@@ -207,7 +207,7 @@ class Pages(ConsoleTestCase):
         self.start_dev("--subscribe=orders=http://127.0.0.1:8081/")
         self.pyramid("sub", "scale", "dev-orders", "--shards=4", "--yes")
         orders = [("ann", "tea"), ("customer-17", "bad"), ("ann", "milk"), ("customer-17", "bad")]
-        self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps({"key": k, "value": v}) for k, v in orders))
+        self.import_records("orders", [{"key": k, "value": v} for k, v in orders])
         self.open(self.dev["console"] + "#subscriptions?name=dev-orders")
         self.shows("4 shards")
         self.shows("rejected record 1 of orders#3/4")
@@ -374,8 +374,8 @@ class Pages(ConsoleTestCase):
         message = b"\x08\x96\x01\x12\x02hi\x1a\x0b\x08" + b"\xff" * 9 + b"\x01\x25\x00\x00\xc0\x3f\x2a\x02\xff\x00"
         large = "\ufeff" + "é" * 100_000
         values = [(message, "bin"), (POISON.encode(), "json"), (large.encode(), "txt"), (b"", "txt")]
-        lines = [json.dumps({"value_base64": b64encode(value).decode(), "headers": [{"name": "a", "value": "b"}]}) for value, _ in values]
-        self.pyramid("stream", "append", "orders", "--import", input="\n".join(lines))
+        records = [{"value_base64": b64encode(value).decode(), "headers": [{"name": "a", "value": "b"}]} for value, _ in values]
+        self.import_records("orders", records)
         self.open(self.dev["console"] + "#stream?name=orders")
 
         def clipboard():
@@ -422,7 +422,7 @@ class Security(ConsoleTestCase):
             {"value_base64": b64encode(b"\x00\xff<b>").decode()},
             {"value": "[" * 400_000 + "]" * 400_000},
         ]
-        self.pyramid("stream", "append", HOSTILE, "--import", input="\n".join(map(json.dumps, records)))
+        self.import_records(HOSTILE, records)
         console = self.start("pyramid", "console", "--no-open", "--output=json", stdout=subprocess.PIPE)
         url = json.loads(console.stdout.readline())["url"]
         self.open(url)

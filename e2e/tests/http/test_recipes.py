@@ -69,11 +69,21 @@ class Recipes(TestCase):
         self.assertEqual(result.returncode, 0, result)
         self.assertEqual(len(self.records("orders")), 10)
 
+    def test_filtered_export_is_imported(self):
+        self.start_dev()
+        self.pyramid("stream", "create", "orders", "copy")
+        self.import_records("orders", [{"key": key, "value": value} for key, value in [("ann", "tea"), ("bob", "jam"), ("ann", "milk")]])
+        (self.directory / "orders.jsonl").write_text(self.pyramid("export", "orders"))
+        command = re.search("(?s)jq -cs .*?> some.jsonl", (ROOT / "docs/guides/export-records.md").read_text())[0]
+        self.run_command("sh", "-c", command, check=True)
+        self.pyramid("stream", "append", "copy", "--import", "--producer=copy", "--file=some.jsonl")
+        self.assertEqual([it["value"] for it in self.records("copy")], ["tea", "milk"])
+
     def test_search_for_a_hot_key_counts_every_form_of_key(self):
         self.start_dev()
         self.pyramid("stream", "create", "orders")
         keys = [{"key_encoded": "%FF"}] * 4 + [{"key": "FF"}] * 3 + [{"key": "null"}] * 2 + [{}]
-        self.pyramid("stream", "append", "orders", "--import", input="\n".join(json.dumps(it | {"value": ""}) for it in keys))
+        self.import_records("orders", [it | {"value": ""} for it in keys])
         command = re.search(".*uniq -c.*", (ROOT / "docs/guides/scale-a-consumer.md").read_text())[0]
         result = self.run_command("sh", "-c", f"accepted=0; {command}")
         self.assertEqual([line.split()[0] for line in result.stdout.splitlines()], ["4", "3", "2", "1"], result)
@@ -129,8 +139,8 @@ class Recipes(TestCase):
         last.wait()
         self.start_python(RECIPES / "parked.py")
         # Each copy now exists at least twice, as after a crash or with a second Pod.
-        copies = self.pyramid("stream", "read", "orders-parked", "--output=json")
-        self.pyramid("stream", "append", "orders-parked", "--import", input=copies)
+        copies = self.pyramid("export", "orders-parked")
+        self.pyramid("stream", "append", "orders-parked", "--import", "--producer=copy", input=copies)
         self.pyramid("sub", "retry", "repair")
         self.wait_applied("orders-parked")
         self.assertEqual((rows(), rows("missed")), (expected, []))
@@ -152,7 +162,7 @@ class Recipes(TestCase):
         self.start_dev(PUSH_OVER_HTTP)
         self.start_python(RECIPES / "parked.py")
         copy = {"value": ORDERS[0], "headers": [{"name": "parked-position", "value": "1:0:0"}]}
-        self.pyramid("stream", "append", "orders", "--import", input=json.dumps(copy) + "\n")
+        self.import_records("orders", [copy])
         self.until("the handler refuses it", lambda: "PARKING_STREAM" in self.pyramid("sub", "status", "dev-orders"))
         self.assertEqual(db.execute("SELECT * FROM orders").fetchall(), [])
 
@@ -275,7 +285,7 @@ class Recipes(TestCase):
                {"key": "ann", "value": ""}, {"key_encoded": "%FF", "value": "a\u2028\n"},
                {"value": '{"customer":"c0","cents":"1,00"}'}, {"value": "", "erased": True},
                {"value": '{"customer":"\x7f","cents":1}'}]
-        self.pyramid("stream", "append", "orders", "--import", input="\n".join(map(json.dumps, odd)))
+        self.import_records("orders", odd)
         runs = [self.start_python("-c", source, "orders", "lake/orders") for _ in range(2)]
         self.assertEqual([run.wait() for run in runs], [0, 0], self.logged())
         self.assertIn("exported up to offset 2005\n", self.logged())

@@ -182,7 +182,7 @@ def cli(test):
 
 
 def cli_import(test):
-    test.pyramid("stream", "append", "orders", "--import", input=json_lines(ALL_RECORDS))
+    test.import_records("orders", [it.to_json() for it in ALL_RECORDS])
     return map(Stored, ALL_RECORDS)
 
 
@@ -367,7 +367,7 @@ def read_over_http(test, stream="orders"):
 
 
 def exported(test):
-    lines = map(json.loads, test.pyramid("stream", "export", "orders").rstrip("\n").split("\n"))
+    lines = map(json.loads, test.pyramid("export", "orders").rstrip("\n").split("\n"))
     return [Record.from_json(it) for it in lines if "export" not in it]
 
 

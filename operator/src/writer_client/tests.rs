@@ -6,13 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::MutexGuard;
 use prost::Message as _;
+use pyramid_membership::admin::{LISTING_TIMEOUT, OBJECTS_MAX, PAGE_OBJECTS, STATS_TIMEOUT};
+use pyramid_protocol::limits::STATS_BYTES_MAX;
 use pyramid_protocol::pb::v1::admin_server::{Admin, AdminServer};
+use pyramid_protocol::pb::v1::put_stream_result::Result as PutResult;
 use pyramid_runtime::net::{AcceptedConnection, BoxIo, Peer};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Request;
+use tonic::{Request, Response, Status};
 
 use super::*;
 
@@ -516,7 +519,7 @@ async fn put_streams_returns_a_result_per_stream() {
     assert_eq!(
         done,
         [
-            Ok(PutStreamOutcome {
+            Ok(DeclaredStream {
                 stream,
                 created: true
             }),
@@ -726,9 +729,9 @@ async fn stats_are_read_from_all_pages() {
 #[tokio::test(start_paused = true)]
 async fn stats_of_a_hostile_writer_are_bounded() {
     let fixture = Fixture::new();
-    let stuck = Err(AdminError::internal(
-        "the Writer's statistics do not advance",
-    ));
+    let stuck = Err(AdminError::Internal {
+        message: "the Writer's statistics do not advance".to_owned(),
+    });
     assert_eq!(
         count_stats(&fixture, vec![stats_page(&[], true)]).await,
         stuck
@@ -766,10 +769,16 @@ async fn stats_of_a_hostile_writer_are_bounded() {
 async fn refusals_map_to_error_variants() {
     let fixture = Fixture::new();
     let replica = fixture.replica();
-    assert_eq!(replica.bootstrap(CLUSTER_ID, false).await, Ok(1));
+    let bootstrap = |cluster_id: [u8; 16]| {
+        replica.call(pb::BootstrapRequest {
+            cluster_id: cluster_id.to_vec().into(),
+            ignore_other_clusters: false,
+        })
+    };
+    assert_eq!(bootstrap(CLUSTER_ID).await.unwrap().node_id, 1);
     let message = "wrong cluster id".to_owned();
     assert_eq!(
-        replica.bootstrap([8; 16], false).await,
+        bootstrap([8; 16]).await,
         Err(AdminError::OtherCluster { message })
     );
 

@@ -13,6 +13,7 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use pyramid_membership::admin::{Client, Error};
 use pyramid_membership::{MemberChange, NewReplica};
 use pyramid_protocol::limits::MEMBERS_MAX;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -21,16 +22,12 @@ use pyramid_runtime::net::{self, Connect};
 use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::ClusterId;
 use tokio::time::{sleep, timeout};
-use tonic::Status;
-use tonic::transport::Channel;
 
-use super::status_error;
+use super::admin_error;
 
 /// How long to wait for an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A replica that does not report its status within this time counts as unreachable.
-const INFO_TIMEOUT: Duration = Duration::from_secs(3);
 /// How far the conventional Admin port is above the Writer port.
 pub(crate) const ADMIN_PORT_OFFSET: u16 = 2;
 /// The maximum number of derived addresses: two each for the members and as many former ones.
@@ -48,7 +45,7 @@ pub(crate) struct ReplicaAddresses {
 #[derive(Clone)]
 pub(crate) struct ReplicaClients {
     connect: Arc<dyn Connect>,
-    clients: Vec<(String, AdminClient<Channel>)>,
+    clients: Vec<(String, Client)>,
     /// Whether `connect` has no TLS, so that it must only be used on this machine.
     is_plaintext: bool,
     /// The addresses at which unlisted members may respond.
@@ -59,7 +56,7 @@ pub(crate) struct ReplicaClients {
 #[derive(Clone)]
 struct Candidate {
     address: String,
-    rpc: AdminClient<Channel>,
+    rpc: Client,
     /// The member that should respond, or `None` if the user has listed the address.
     expected: Option<ExpectedMember>,
 }
@@ -88,20 +85,20 @@ impl Candidate {
             .is_none_or(|expected| expected.matches(info))
     }
 
-    async fn poll_after(mut self, delay: Duration) -> (Self, Result<pb::GetInfoResponse, Status>) {
+    async fn poll_after(self, delay: Duration) -> (Self, Result<pb::GetInfoResponse, Error>) {
         sleep(delay).await;
-        let info = self.rpc.get_info(pb::GetInfoRequest {}).await;
-        (self, info.map(tonic::Response::into_inner))
+        let info = self.rpc.call(pb::GetInfoRequest {}).await;
+        (self, info)
     }
 
     async fn with_status(self) -> (Self, anyhow::Result<pb::GetInfoResponse>) {
-        let info = fetch_status(self.rpc.clone()).await;
+        let info = fetch_status(&self.rpc).await;
         (self, info)
     }
 }
 
 /// A client of the leader, and the status that it reported.
-type LeaderConnection = (AdminClient<Channel>, pb::GetInfoResponse);
+type LeaderConnection = (Client, pb::GetInfoResponse);
 
 impl ReplicaClients {
     /// Creates clients that connect on their first call.
@@ -130,7 +127,7 @@ impl ReplicaClients {
     }
 
     /// Returns a client of the replica at `address`, which need not be listed.
-    pub(crate) fn client(&self, address: &str) -> anyhow::Result<AdminClient<Channel>> {
+    pub(crate) fn client(&self, address: &str) -> anyhow::Result<Client> {
         admin_client(&self.connect, address)
     }
 
@@ -149,12 +146,7 @@ impl ReplicaClients {
 
     /// Returns the status of each replica, in the order of their addresses.
     pub(crate) async fn fetch_statuses(&self) -> Vec<anyhow::Result<pb::GetInfoResponse>> {
-        join_all(
-            self.clients
-                .iter()
-                .map(|(_, rpc)| fetch_status(rpc.clone())),
-        )
-        .await
+        join_all(self.clients.iter().map(|(_, rpc)| fetch_status(rpc))).await
     }
 
     /// Returns clients of the listed replicas and of all other members that respond, and their
@@ -270,10 +262,8 @@ impl ReplicaClients {
                         return Ok((candidate.rpc, info));
                     }
                 }
-                Err(status)
-                    if is_listed && Refusal::from_trailer(&status).is_some_and(|it| !it.retry) =>
-                {
-                    return Err(status_error(status));
+                Err(error) if is_listed && error.is_from_writer && !error.refusal.retry => {
+                    return Err(admin_error(error));
                 }
                 Ok(_) | Err(_) => {}
             }
@@ -287,13 +277,9 @@ impl ReplicaClients {
         if self.is_single()
             && let Some((_, rpc)) = self.clients.first()
         {
-            let mut rpc = rpc.clone();
-            let info = rpc
-                .get_info(pb::GetInfoRequest {})
-                .await
-                .map_err(status_error)?;
-            if info.get_ref().peers.is_empty() {
-                return Ok((rpc, info.into_inner()));
+            let info = rpc.call(pb::GetInfoRequest {}).await.map_err(admin_error)?;
+            if info.peers.is_empty() {
+                return Ok((rpc.clone(), info));
             }
         }
         if let Ok(leader) = timeout(LEADER_TIMEOUT, self.wait_for_leader()).await {
@@ -340,14 +326,14 @@ impl ReplicaClients {
         SystemEntropy.fill(&mut cluster_id);
         let new = self.new_replicas(voters)?;
         for (replica, ReplicaAddresses { admin, .. }) in new.iter().zip(voters).rev() {
-            let info = fetch_status(replica.admin.clone()).await;
+            let info = fetch_status(&replica.admin).await;
             let info = info.with_context(|| format!("query the replica at {admin}"))?;
             // An interrupted attempt has already given its id to some replicas.
             cluster_id = info.cluster_id[..].try_into().unwrap_or(cluster_id);
         }
         let bootstrapped = pyramid_membership::bootstrap(cluster_id, &new, progress).await;
         bootstrapped
-            .map_err(status_error)
+            .map_err(admin_error)
             .context("bootstrap the cluster")
     }
 
@@ -374,7 +360,7 @@ impl ReplicaClients {
             // If no leader can be found, this error names the addresses.
             self.leader().await?;
         }
-        changed.map_err(status_error)
+        changed.map_err(admin_error)
     }
 
     fn new_replicas(&self, addresses: &[ReplicaAddresses]) -> anyhow::Result<Vec<NewReplica>> {
@@ -421,22 +407,16 @@ pub(crate) fn no_leader_advice(
     )
 }
 
-fn admin_client(connect: &Arc<dyn Connect>, address: &str) -> anyhow::Result<AdminClient<Channel>> {
+fn admin_client(connect: &Arc<dyn Connect>, address: &str) -> anyhow::Result<Client> {
     let channel = net::channel(Arc::clone(connect), address);
     channel
-        .map(AdminClient::new)
+        .map(|channel| AdminClient::new(channel).into())
         .with_context(|| format!("invalid address {address:?}; expected host:port"))
 }
 
 /// Returns the status of one replica.
-pub(crate) async fn fetch_status(
-    mut rpc: AdminClient<Channel>,
-) -> anyhow::Result<pb::GetInfoResponse> {
-    let response = timeout(INFO_TIMEOUT, rpc.get_info(pb::GetInfoRequest {})).await;
-    let response = response
-        .ok()
-        .with_context(|| format!("no response within {} s", INFO_TIMEOUT.as_secs()));
-    Ok(response?.map_err(status_error)?.into_inner())
+pub(crate) async fn fetch_status(client: &Client) -> anyhow::Result<pb::GetInfoResponse> {
+    client.fetch_status().await.map_err(admin_error)
 }
 
 /// Returns where the Admin service of the member at `writer` may listen: at the conventional port,

@@ -1,30 +1,19 @@
-//! `pyramid bench`: benchmarks a Writer on a temporary stream, or the machine it runs on.
+//! `pyramid bench append`: measures a Writer with appends to temporary streams.
 
 mod harness;
-mod machine;
-mod push;
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::Subcommand;
-use futures::{StreamExt, TryStreamExt};
-use pyramid_client::read::{BatchOrigin, Options, ReadEvent, Start};
-use pyramid_client::{Client, Reader};
 use pyramid_protocol::limits::APPEND_RECORDS_MAX;
-use pyramid_protocol::{Offset, StreamName};
 use pyramid_runtime::{millis, size};
-use pyramid_storage::Fetcher;
 use serde_json::json;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use self::harness::{
-    AppendStats, BenchResult, CONCURRENT_CALLS, LatencySummary, StopCondition, TempStream,
-    Throughput, Workload,
+    AppendStats, BenchResult, LatencySummary, StopCondition, TempStreams, Throughput, Workload,
 };
-use crate::commands::stream::control::seal_stream;
-use crate::connection::{self, AccessMethod, ChunkArgs, WriterTarget};
+use crate::connection::{self, WriterTarget};
 use crate::output::{Output, ProgressIndicator, pluralize, print_notice};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
@@ -39,36 +28,16 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    #[command(flatten)]
-    Writer(WriterBenchmark),
-    /// Measure disk sync latency, loopback latency and chunk encoding speed on this machine.
-    Machine(machine::Args),
-}
-
-/// The benchmarks that run against a temporary stream.
-#[derive(Debug, Subcommand)]
-enum WriterBenchmark {
     /// Measure append throughput and latency.
     Append(AppendArgs),
-    /// Measure read throughput, first from the Writer and then from the object store.
-    Read(ReadArgs),
-    /// Measure the latency from append to delivery at a fixed rate.
-    Push(push::Args),
 }
 
-/// Runs the benchmark and deletes its temporary stream, even after Ctrl-C.
+/// Runs the benchmark and deletes its temporary streams, even after Ctrl-C.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args {
         connection,
-        command,
+        command: Command::Append(args),
     } = args;
-    let command = match command {
-        Command::Writer(command) => command,
-        Command::Machine(args) => {
-            let BenchResult { text, json } = machine::run(&args)?;
-            return output.print_all(text.lines(), [json]);
-        }
-    };
     let connection = connection.require_writer(
         "all traffic goes through the API server, which a benchmark would overload",
     )?;
@@ -79,12 +48,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     );
     let target = connection.target()?;
     let interrupt = ShutdownSignal::listen()?;
-    let seal_manually = matches!(command, WriterBenchmark::Read(_));
-    let mut temp = TempStream::create(&target, seal_manually).await?;
+    let mut temp = TempStreams::create(&target).await?;
     let result = tokio::select! {
         biased;
         () = interrupt.wait() => Err(InterruptedError.into()),
-        result = measure(command, &target, &mut temp) => result,
+        result = run_append(args, &target, &mut temp) => result,
     };
     let removed = temp.remove().await;
     if let (Err(_), Err(error)) = (&result, &removed) {
@@ -94,18 +62,6 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let printed = output.print_all(text.lines(), [json]);
     removed?;
     printed
-}
-
-async fn measure(
-    command: WriterBenchmark,
-    target: &WriterTarget,
-    temp: &mut TempStream,
-) -> anyhow::Result<BenchResult> {
-    match command {
-        WriterBenchmark::Append(args) => run_append(args, target, temp).await,
-        WriterBenchmark::Read(args) => run_read(args, target, temp).await,
-        WriterBenchmark::Push(args) => push::run(args, target, temp).await,
-    }
 }
 
 /// The largest value that fits into a record, after its tag and length prefix.
@@ -119,7 +75,6 @@ Examples:
                                                # Latency of sequential appends
   pyramid bench append --clients 16 --in-flight 64 --seconds 2 --output json
   pyramid bench append --seconds 2 --streams 10 --rate 100
-  pyramid bench append --seconds 2 --shipped   # Throughput that the object store sustains
 
 Latency is the time from sending an append to its acknowledgement, including the sync to disk. A
 pause of more than 100 ms between two acknowledgements is reported separately. The usual causes are
@@ -164,10 +119,6 @@ struct AppendArgs {
     #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     appends: Option<u64>,
 
-    /// Include the time it takes to upload all records to the object store.
-    #[arg(long)]
-    shipped: bool,
-
     /// Append with producer ids. Appends that are in flight when the leader fails are then retried
     /// without duplicates, instead of failing with an unknown outcome.
     #[arg(long)]
@@ -180,7 +131,7 @@ const REPORTED_PAUSE_MIN: Duration = Duration::from_millis(100);
 async fn run_append(
     args: AppendArgs,
     target: &WriterTarget,
-    temp: &mut TempStream,
+    temp: &mut TempStreams,
 ) -> anyhow::Result<BenchResult> {
     let AppendArgs {
         producers,
@@ -215,24 +166,12 @@ async fn run_append(
         end,
     };
     let client = target.client().await?;
-    let start = Instant::now();
     let mut appended = load.run(&client, &streams, &progress).await?;
     drop(progress);
     let written = u64::try_from(appended.latencies.len())?;
     let missed_rate = args
         .rate
         .and_then(|rate| format_missed_rate(rate, written, appended.elapsed));
-    if args.shipped {
-        // All streams are sealed before the first wait, so that their uploads overlap.
-        for wait in [false, true] {
-            let seal = |stream| seal_stream(&client, stream, target.access(), wait);
-            let seals: Vec<_> = streams.iter().map(seal).collect();
-            let sealed = futures::stream::iter(seals).buffer_unordered(CONCURRENT_CALLS);
-            sealed.try_collect::<Vec<u64>>().await?;
-        }
-        appended.elapsed = start.elapsed();
-    }
-
     let rate = Throughput::new(
         written * u64::from(records),
         load.record_bytes,
@@ -240,9 +179,6 @@ async fn run_append(
     );
     let latency = LatencySummary::from_samples(std::mem::take(&mut appended.latencies));
     let mut text = format!("{}: {rate}", pluralize(written, "append"));
-    if args.shipped {
-        text.push_str(", including the upload to the object store");
-    }
     if let Some(latency) = latency {
         text.push_str(&format!("\nlatency: {latency}"));
     }
@@ -292,176 +228,6 @@ fn format_disruptions(appended: &AppendStats, is_idempotent: bool) -> String {
         ));
     }
     text
-}
-
-/// How long the stream is read repeatedly from each source.
-const READ_DURATION: Duration = Duration::from_secs(1);
-const RECORDS_PER_APPEND: u16 = 100;
-/// The largest record size at which [`RECORDS_PER_APPEND`] records fit into one append.
-const READ_RECORD_BYTES_MAX: u64 = 16 << 10;
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  pyramid bench read
-  pyramid bench read --record-bytes 100 --output json
-  pyramid bench read --clients 4               # Combined throughput of four readers
-
-60 MB of records are first read from the Writer's log. They are then uploaded and read again from
-the object store. The second result includes the time to download, verify, decrypt and decompress
-the chunks.")]
-struct ReadArgs {
-    /// Amount of data to append and then read, in MB (1,000,000 bytes).
-    #[arg(long, hide = true, default_value_t = 60, value_name = "N",
-        value_parser = clap::value_parser!(u32).range(1..=60))]
-    megabytes: u32,
-
-    /// Size of each record value in bytes.
-    #[arg(long, default_value_t = 1024, value_name = "SIZE",
-        value_parser = size::within(1..=READ_RECORD_BYTES_MAX))]
-    record_bytes: u64,
-
-    /// Number of concurrent readers. Each one reads the whole stream.
-    #[arg(long = "clients", default_value_t = 1, value_name = "N",
-        value_parser = clap::value_parser!(u32).range(1..=1024))]
-    readers: u32,
-
-    #[command(flatten)]
-    chunks: ChunkArgs,
-}
-
-async fn run_read(
-    args: ReadArgs,
-    target: &WriterTarget,
-    temp: &TempStream,
-) -> anyhow::Result<BenchResult> {
-    let ReadArgs {
-        megabytes,
-        record_bytes,
-        readers,
-        chunks,
-    } = args;
-    let append_bytes = record_bytes * u64::from(RECORDS_PER_APPEND);
-    let appends = (u64::from(megabytes) * 1_000_000).div_ceil(append_bytes);
-    let records = appends * u64::from(RECORDS_PER_APPEND);
-    let load = Workload {
-        producers: 1,
-        records_per_append: RECORDS_PER_APPEND.into(),
-        record_bytes: usize::try_from(record_bytes)?,
-        in_flight: 16,
-        is_idempotent: false,
-        rate: None,
-        end: StopCondition::Appends(appends),
-    };
-    let client = target.client().await?;
-    let stream = &temp.stream;
-    let fetcher = target.fetcher(chunks)?;
-    let appended = load
-        .run(
-            &client,
-            std::slice::from_ref(stream),
-            &ProgressIndicator::records(records),
-        )
-        .await?;
-    ensure!(
-        appended.refusals.is_empty(),
-        "appends were refused: {:?}",
-        appended.refusals
-    );
-
-    let rate = |(count, elapsed)| Throughput::new(count, load.record_bytes, elapsed);
-    let source = |fetcher| ReadTask {
-        client: client.clone(),
-        stream: stream.clone(),
-        fetcher,
-        records,
-    };
-    let live = rate(read_concurrently(readers, source(None)).await?);
-    seal_stream(&client, stream, AccessMethod::Direct, true).await?;
-    let chunks = read_concurrently(readers, source(Some(fetcher))).await;
-    let chunks = rate(chunks.context("read the records from the object store")?);
-    let text = format!(
-        "{} of {record_bytes} B\nfrom the Writer: {live}\nfrom chunks:     {chunks}",
-        pluralize(records, "record")
-    );
-    let json = json!({
-        "record_count": records,
-        "record_bytes": record_bytes,
-        "reader_count": readers,
-        "from_writer": live.to_json(),
-        "from_chunks": chunks.to_json(),
-    });
-    Ok(BenchResult { text, json })
-}
-
-#[derive(Clone)]
-struct ReadTask {
-    client: Client,
-    stream: StreamName,
-    /// Fetches chunks from the object store. If it is `None`, the Writer sends all records.
-    fetcher: Option<Fetcher>,
-    records: u64,
-}
-
-/// Runs concurrent readers. Returns the total number of records read and the elapsed time.
-async fn read_concurrently(readers: u32, source: ReadTask) -> anyhow::Result<(u64, Duration)> {
-    let progress = ProgressIndicator::records_for(READ_DURATION);
-    let start = Instant::now();
-    let mut reading = JoinSet::new();
-    for _ in 0..readers {
-        reading.spawn(source.clone().read_repeatedly(progress.clone()));
-    }
-    let mut all = 0;
-    while let Some(read) = reading.join_next().await {
-        all += read.context("reader task failed")??;
-    }
-    Ok((all, start.elapsed()))
-}
-
-impl ReadTask {
-    /// Reads the whole stream repeatedly and returns the number of records read.
-    async fn read_repeatedly(self, progress: ProgressIndicator) -> anyhow::Result<u64> {
-        let Self {
-            client,
-            stream,
-            fetcher,
-            records,
-        } = self;
-        let start = Instant::now();
-        let mut all = 0;
-        while start.elapsed() < READ_DURATION {
-            let options = Options {
-                fetcher: fetcher.clone(),
-                ..Options::new(stream.clone(), Start::Offset(Offset::START))
-            };
-            let mut reader = Reader::new(client.clone(), options);
-            let mut read = 0;
-            while let Some(item) = reader.next().await {
-                let ReadEvent::Batches(batches) = item? else {
-                    continue;
-                };
-                let is_expected = fetcher.is_none() || batches.origin == BatchOrigin::Chunk;
-                ensure!(
-                    is_expected,
-                    "expected chunks, but the Writer sent the records itself; check that this machine \
-                     can read from the object store"
-                );
-                let count = batches
-                    .batches
-                    .iter()
-                    .map(|batch| u64::from(batch.record_count))
-                    .sum();
-                read += count;
-                progress.add(count);
-            }
-            ensure!(
-                read == records,
-                "received {read} of {records} records; check the Writer's log"
-            );
-            all += read;
-        }
-        Ok(all)
-    }
 }
 
 #[cfg(test)]

@@ -56,9 +56,7 @@ use self::plan::{Delivery, NETWORK_HEADING, Plan, PlanArgs};
 use self::pusher::{DevPusher, Reloader, SharedListener};
 use self::supervisor::{ChildSpec, Supervisor};
 use crate::admin::replicas::ReplicaClients;
-use crate::admin::{
-    AdminConnection, CallerIdentity, PutOutcome, grant_to_creator, status_error, update_request,
-};
+use crate::admin::{AdminConnection, CallerIdentity, grant_to_creator, update_request};
 use crate::certificates::{self, CertificateDirs, DevCertificates};
 use crate::commands::console::{Console, Source};
 use crate::connection::WriterTarget;
@@ -820,7 +818,7 @@ async fn provision(
             cluster_id: admin.cluster_id.clone(),
             ..Default::default()
         };
-        let bootstrapped = admin.rpc.bootstrap(request).await.map_err(status_error);
+        let bootstrapped = admin.call(request).await;
         bootstrapped.context("bootstrap the cluster")?;
     }
     let cluster_id = ClusterId::from_slice(&admin.cluster_id)
@@ -854,7 +852,7 @@ async fn grant_on_all_streams(admin: &mut AdminConnection) -> anyhow::Result<()>
             continue;
         };
         let put = update_request(&name, stream.settings, object, permissions);
-        if let PutOutcome::Refused(refusal) = admin.put_stream(put).await? {
+        if let Err(refusal) = admin.put_stream(put).await? {
             bail!("{name}: {}", refusal.message);
         }
     }

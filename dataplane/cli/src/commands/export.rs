@@ -1,25 +1,62 @@
-//! `pyramid export`: prints one stream from the object store, as a recovery would restore it.
+//! `pyramid export`: prints one stream from its running [`writer`], or from the bucket as a recovery
+//! would restore it.
 
-use std::path::PathBuf;
+mod writer;
 
+use anyhow::{anyhow, ensure};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, FromArgMatches};
 use pyramid_protocol::{Batch, Offset};
 use pyramid_writer::recover::{Error, Loss, Options, Salvage};
 
+use crate::backend::BackendArgs;
 use crate::bucket::{Bucket, BucketArgs, explain_error, parse_until, with_progress};
-use crate::dev_dir::DATA_DIR;
+use crate::connection::ChunkArgs;
+use crate::exit::UsageError;
 use crate::export_file::{ExportPrinter, LOST_CURSORS};
 use crate::output::{Output, format_time, print_notice};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
+const BUCKET_HEADING: &str = "Bucket options";
+
+/// The ids of the flags that imply `--from-bucket`.
+const BUCKET_FLAGS: [&str; 11] = [
+    "until",
+    "epoch",
+    "allow_loss",
+    "from_chunks",
+    "object_store",
+    "store_prefix",
+    "store_endpoint",
+    "store_region",
+    "store_credentials",
+    "kek_file",
+    "cluster_id",
+];
+
+/// The ids of the flags that select a Writer.
+const WRITER_FLAGS: [&str; 6] = [
+    "writer",
+    "tls",
+    "kubeconfig",
+    "context",
+    "namespace",
+    "service_account",
+];
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  pyramid export orders --until 15m > orders.jsonl  # Undo a mistake
   pyramid export orders > orders.jsonl
+  pyramid export orders --until 15m > orders.jsonl  # Undo a mistake
+  pyramid export orders --from-bucket > orders.jsonl
 
-Prints the records and cursors as JSON lines, like `pyramid stream export`, but from the object
-store, also if they were trimmed or their stream was removed after --until. It only reads, so it is
-safe while the Writer is running. `pyramid stream append --import` restores them in another stream.
+Prints the records and cursors as JSON lines, which `pyramid stream append --import` restores in
+another stream. The last line proves that they are complete.
+
+By default, the records come from the Writer, and you only need the right to read them. With a
+bucket option on the command line, they come from the bucket, also if they were trimmed or their
+stream was removed after --until. That only reads, so it is safe while the Writer is running.
 
 To salvage the records that a recovery has left out, run the command with --epoch and --from
 that `pyramid recover` and `pyramid verify` print.
@@ -31,39 +68,92 @@ Exit codes:
   3   Objects that the export needs are damaged or missing
   74  The object store could not be read")]
 pub(crate) struct Args {
-    /// The name of the stream. For a Writer on Kubernetes, it is NAMESPACE/NAME.
+    /// The name of the stream. In the bucket of a Writer on Kubernetes, it is NAMESPACE/NAME.
     #[arg(value_name = "STREAM")]
     stream: String,
 
+    /// Start at this offset, such as the end of an earlier export. In the bucket, it needs --epoch, and
+    /// prints only the records that this epoch wrote, without cursors. That works until the epoch is
+    /// discarded, and STREAM may also be # and the id of the stream.
+    #[arg(long = "from", value_name = "OFFSET", conflicts_with_all = ["until", "from_chunks"])]
+    from_offset: Option<u64>,
+
+    /// Allow fetching the chunks that the Writer names over plain HTTP. They are still encrypted and
+    /// verified.
+    #[arg(long, env = "PYRAMID_STORE_HTTP")]
+    store_http: bool,
+
+    /// Read the bucket instead of the Writer. The other bucket options imply this, except --store-ca,
+    /// which applies to both.
+    #[arg(long, help_heading = BUCKET_HEADING)]
+    from_bucket: bool,
+
     /// Print the stream as it was at or before this time within the recovery window: RFC 3339, or an
     /// age such as 15m. Default: the newest consistent point.
-    #[arg(long, value_name = "TIME", value_parser = parse_until, conflicts_with = "from_chunks")]
+    #[arg(long, value_name = "TIME", value_parser = parse_until, conflicts_with = "from_chunks",
+          help_heading = BUCKET_HEADING)]
     until: Option<u64>,
 
     /// Read the history that ends in this epoch, which may be an abandoned one.
-    #[arg(long, value_name = "EPOCH")]
+    #[arg(long, value_name = "EPOCH", help_heading = BUCKET_HEADING)]
     epoch: Option<u64>,
 
-    /// Print only the records that --epoch wrote from this offset on, and no cursors. This works until
-    /// that epoch is discarded. STREAM may also be # and the id of the stream.
-    #[arg(long = "from", value_name = "OFFSET", requires = "epoch", conflicts_with_all = ["until", "from_chunks"])]
-    from_offset: Option<u64>,
-
     /// Print the records that are there, although objects are missing. The export names the gaps.
-    #[arg(long)]
+    #[arg(long, help_heading = BUCKET_HEADING)]
     allow_loss: bool,
 
     /// Last resort: ignore the snapshots and the archive, and read only chunks. Unshipped records and
     /// cursors are left out, and records may return that were trimmed or deleted.
-    #[arg(long)]
+    #[arg(long, help_heading = BUCKET_HEADING)]
     from_chunks: bool,
 
-    /// Data directory of `pyramid dev`, which has the defaults for the object store and the key file.
-    #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
-    data_dir: PathBuf,
+    #[command(flatten)]
+    source: SourceFlags,
 
     #[command(flatten)]
+    backend: BackendArgs,
+
+    #[command(flatten, next_help_heading = BUCKET_HEADING)]
     bucket: BucketArgs,
+}
+
+/// A flag of each source that is on the command line. Variables do not count: a shell may have those
+/// of both sources, and an unintended export from the bucket would lack the newest records.
+#[derive(Debug)]
+struct SourceFlags {
+    bucket: Option<String>,
+    writer: Option<String>,
+}
+
+impl FromArgMatches for SourceFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let find = |flags: &[&str]| {
+            let mut ids = matches.ids().map(clap::Id::as_str);
+            ids.find(|id| {
+                flags.contains(id) && matches.value_source(id) == Some(ValueSource::CommandLine)
+            })
+            .map(|id| id.replace('_', "-"))
+        };
+        Ok(Self {
+            bucket: find(&BUCKET_FLAGS),
+            writer: find(&WRITER_FLAGS),
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl clap::Args for SourceFlags {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
@@ -74,13 +164,49 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         from_offset,
         allow_loss,
         from_chunks,
-        data_dir,
+        from_bucket,
+        store_http,
+        source,
+        backend,
         bucket,
     } = args;
-    let bucket = bucket
-        .with_recorded_flags(&data_dir)?
-        .open(&data_dir)
-        .await?;
+    let Some(bucket_flag) = source
+        .bucket
+        .or_else(|| from_bucket.then(|| "from-bucket".to_owned()))
+    else {
+        let name = stream
+            .parse()
+            .map_err(|error| UsageError(format!("STREAM: {error}")))?;
+        let chunks = ChunkArgs {
+            store_ca: bucket.objects.store_ca,
+            store_http,
+        };
+        let hint = |error| anyhow!("{error:#}; to export without the Writer, pass --from-bucket");
+        let (target, name) = backend.resolve_stream(name).await.map_err(hint)?;
+        let client = target.client().await.map_err(hint)?;
+        return Box::pin(writer::export(
+            &target,
+            client,
+            name,
+            from_offset,
+            chunks,
+            output,
+        ))
+        .await;
+    };
+    if let Some(flag) = source.writer {
+        return Err(UsageError(format!(
+            "--{bucket_flag} reads the bucket, so leave out --{flag}; a stream of Kubernetes is \
+             named NAMESPACE/NAME there"
+        ))
+        .into());
+    }
+    ensure!(
+        from_offset.is_none() || epoch.is_some(),
+        UsageError("in the bucket, --from needs --epoch".to_owned())
+    );
+    let data_dir = backend.data_dir();
+    let bucket = bucket.with_recorded_flags(data_dir)?.open(data_dir).await?;
     if let Some((epoch, from)) = epoch.zip(from_offset) {
         return Box::pin(salvage(
             &bucket,
@@ -213,4 +339,21 @@ async fn export(
         format_time(report.time_ms)
     ));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_bucket_option_selects_the_bucket() {
+        let root = crate::parser();
+        let flags = root.find_subcommand("export").unwrap().get_arguments();
+        let ids: Vec<_> = flags
+            .filter(|it| it.get_help_heading() == Some(BUCKET_HEADING))
+            .map(|it| it.get_id().as_str())
+            .filter(|id| !["from_bucket", "store_ca"].contains(id))
+            .collect();
+        assert_eq!(ids, BUCKET_FLAGS);
+    }
 }

@@ -13,7 +13,7 @@ use pyramid_runtime::millis;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::admin::status_error;
+use crate::admin::admin_error;
 use crate::backend::{Backend, BackendArgs, ObjectArgs};
 use crate::connection::WriterTarget;
 use crate::output::Output;
@@ -137,7 +137,7 @@ async fn transfer(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (clients, _) = target.replica_clients().await?;
-    let (mut rpc, before) = clients.leader().await?;
+    let (rpc, before) = clients.leader().await?;
     ensure!(!before.peers.is_empty(), "this Writer has a single replica");
     let from = before.node_id;
     let start = Instant::now();
@@ -145,11 +145,8 @@ async fn transfer(
         cluster_id: before.cluster_id,
         to: args.to.unwrap_or(0),
     };
-    let response = rpc.transfer_leadership(request).await.map_err(status_error);
-    let leader = response
-        .context("transfer leadership")?
-        .into_inner()
-        .leader_id;
+    let response = rpc.call(request).await.map_err(admin_error);
+    let leader = response.context("transfer leadership")?.leader_id;
     print_transfer(from, leader, start, output)
 }
 
@@ -176,15 +173,15 @@ async fn feature_level(
     target: &WriterTarget,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let (mut rpc, leader) = members::find_leader(&target.replica_clients().await?.0).await?;
+    let (rpc, leader) = members::find_leader(&target.replica_clients().await?.0).await?;
     if let Some(level) = args.level {
         let request = pb::SetFeatureLevelRequest {
             cluster_id: leader.cluster_id.clone(),
             level,
         };
-        rpc.set_feature_level(request)
+        rpc.call(request)
             .await
-            .map_err(status_error)
+            .map_err(admin_error)
             .context("raise the feature level")?;
     }
     let level = args.level.unwrap_or(leader.feature_level);

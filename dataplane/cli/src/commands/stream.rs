@@ -7,7 +7,6 @@ pub(crate) mod control;
 pub(crate) mod cursor;
 mod erase;
 mod erasures;
-mod export;
 mod loss;
 mod permissions;
 mod producer;
@@ -28,20 +27,6 @@ pub(crate) struct Args {
     command: Command,
 }
 
-/// The arguments of `pyramid tail`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  pyramid tail orders                          # Print the last 10 records
-  pyramid tail orders --last 1 -f              # Print the last record, then follow")]
-pub(crate) struct TailCommand {
-    #[command(flatten)]
-    backend: BackendArgs,
-
-    #[command(flatten)]
-    args: read::TailArgs,
-}
-
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Create one or more streams.
@@ -57,8 +42,6 @@ enum Command {
     Read(read::ReadArgs),
     /// Print the last records of a stream, and optionally follow it.
     Tail(read::TailArgs),
-    /// Print the records and cursors of a stream, for an import.
-    Export(export::Args),
     /// Seal the open chunk of a stream now.
     Seal(control::SealArgs),
     /// Discard the records before an offset.
@@ -97,7 +80,6 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::Append(args) => append::run(args, backend, output).await,
         Command::Read(args) => read::read(args, backend, output).await,
         Command::Tail(args) => read::tail(args, backend, output).await,
-        Command::Export(args) => Box::pin(export::run(args, backend, output)).await,
         Command::Seal(args) => control::seal(args, backend, output).await,
         Command::Trim(args) => control::trim(args, backend, output).await,
         Command::Erase(args) => Box::pin(erase::run(args, backend, output)).await,
@@ -113,9 +95,4 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         }
         Command::Remove(args) => control::remove(args, backend, output).await,
     }
-}
-
-/// Runs `pyramid tail`, the alias for `pyramid stream tail`.
-pub(crate) async fn tail(args: TailCommand, output: &mut Output) -> anyhow::Result<()> {
-    read::tail(args.args, args.backend, output).await
 }

@@ -74,8 +74,6 @@ pub(crate) struct LineRules {
     pub(crate) len_max: usize,
     /// Whether to leave out a last line without a newline, which may still be being written.
     pub(crate) needs_newline: bool,
-    /// Whether to refuse an export, because a repeated import would append its records twice.
-    pub(crate) refuses_export: bool,
     /// The field of each JSON value that is the key of its record.
     pub(crate) key_field: Option<String>,
 }
@@ -249,7 +247,6 @@ impl LineRules {
             format,
             len_max,
             needs_newline: false,
-            refuses_export: false,
             key_field: None,
         }
     }
@@ -302,8 +299,7 @@ impl LineRules {
             },
             LineFormat::Records => parse_record(&line).map_err(|error| {
                 anyhow!(
-                    "line {number} is not a record as `pyramid stream read --output json` prints \
-                     it: {}",
+                    "line {number} is not a record as `pyramid export` prints it: {}",
                     without_location(&error)
                 )
             })?,
@@ -420,9 +416,6 @@ impl<R: Read> LineSplitter<R> {
             Err(error) => error,
         };
         match serde_json::from_slice::<Marker>(&line) {
-            Ok(_) if self.rules.refuses_export => Err(anyhow!(
-                "an export needs --producer NAME, so that you can repeat its import after a failure"
-            )),
             Ok(marker) => self.export.marker(marker).map(|()| None),
             Err(_) if self.export.is_open() => {
                 Err(error.context("the export is truncated or damaged"))
@@ -705,9 +698,9 @@ mod tests {
         let cases: [(&[usize], &str); 6] = [
             (&[0, 1, 3, 4], "has 4 lines instead of 5"),
             (&[0, 1, 2, 2, 3, 4], "has 6 lines instead of 5"),
-            (&[2, 3, 4], "lacks its first line"),
+            (&[1, 2, 3, 4], "lacks the first line"),
             (&[0, 1, 0, 3, 4], "starts within the input"),
-            (&[2, 0, 1, 3, 4], "starts within the input"),
+            (&[2], "lacks the first line"),
             (&[0, 1, 2, 3, 4, 2], "continues after the end"),
         ];
         for (indices, expected) in cases {

@@ -1,7 +1,6 @@
 //! [`OffsetArg`]: an offset on the command line, which may be written as a whole position.
 
 use std::str::FromStr;
-use std::time::Duration;
 
 use anyhow::ensure;
 use futures::StreamExt;
@@ -10,8 +9,7 @@ use pyramid_client::{Client, Reader};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position, PositionToken, StreamName};
 
-/// The check of a position fails after being disconnected for this long.
-const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::connection::DISCONNECT_TIMEOUT;
 
 /// An offset, or a position as commands print it. A position never names a record of another stream
 /// or epoch by accident.

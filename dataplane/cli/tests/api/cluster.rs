@@ -160,7 +160,7 @@ async fn streams_are_managed_as_kubernetes_objects() {
     for arguments in [
         &["stream", "ls"][..],
         &["stream", "create", "orders"],
-        &["tail", "orders"],
+        &["stream", "tail", "orders"],
         &["sub", "status"],
     ] {
         let error = cluster.run(arguments).expect_failure(1);
@@ -484,7 +484,7 @@ async fn check_data_path(cluster: &TestCluster) {
         "{error}"
     );
 
-    let mut follow = cluster.command(&["tail", "orders", "--last", "1", "-f"]);
+    let mut follow = cluster.command(&["stream", "tail", "orders", "--last", "1", "-f"]);
     let mut following = follow
         .stdout(Stdio::piped())
         .spawn()

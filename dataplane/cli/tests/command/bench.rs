@@ -11,7 +11,6 @@ fn run_bench(dev: &DevProcess, arguments: &[&str]) -> Value {
         .json()
         .remove(0);
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");
-    assert_eq!(dev.run(["sub", "status", "--output", "json"]).ok(), "");
     result
 }
 
@@ -21,7 +20,7 @@ fn assert_positive(value: &Value) {
 }
 
 #[test]
-fn each_benchmark_uses_a_temporary_stream() {
+fn benchmark_uses_temporary_streams() {
     let dev = DevProcess::start();
     let append = [
         "append",
@@ -46,51 +45,6 @@ fn each_benchmark_uses_a_temporary_stream() {
     );
     assert_positive(&appended["rate"]["records_per_second"]);
     assert_positive(&appended["latency_ms"]["p50"]);
-
-    let read = [
-        "read",
-        "--megabytes",
-        "1",
-        "--record-bytes",
-        "1000",
-        "--clients",
-        "2",
-    ];
-    let read = run_bench(&dev, &read);
-    assert_eq!(
-        (&read["record_count"], &read["reader_count"]),
-        (&json!(1000), &json!(2))
-    );
-    for from in ["from_writer", "from_chunks"] {
-        assert_positive(&read[from]["megabytes_per_second"]);
-    }
-
-    let pushed = run_bench(&dev, &["push", "--rate", "200", "--seconds", "1"]);
-    assert_eq!(pushed["record_count"], json!(200));
-    for name in ["acknowledged_ms", "pushed_ms"] {
-        assert_positive(&pushed[name]["p50"]);
-    }
-}
-
-#[test]
-fn machine_benchmark_needs_no_writer() {
-    let dir = tempfile::tempdir().unwrap();
-    let measure = |dir: &std::path::Path| {
-        run(command()
-            .args(["bench", "machine", "--output", "json"])
-            .arg(dir))
-    };
-    let result = measure(dir.path()).json().remove(0);
-    assert_positive(&result["synced_write_ms"]["p50"]);
-    assert_positive(&result["round_trip_ms"]["p50"]);
-    assert_positive(&result["chunks_encrypted_megabytes_per_second"]);
-    assert_positive(&result["chunks_opened_megabytes_per_second"]);
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    let error = measure(&dir.path().join("missing")).expect_failure(1);
-    assert!(
-        error.contains("missing: No such file or directory"),
-        "{error}"
-    );
 }
 
 #[test]

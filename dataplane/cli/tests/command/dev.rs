@@ -256,7 +256,7 @@ async fn load_stays_within_the_smallest_memory_limit() {
         )
     };
     let readers = ["a", "b", "c", "d", "e", "a"];
-    let _readers = readers.map(|stream| start(&["tail", "--follow", stream]));
+    let _readers = readers.map(|stream| start(&["stream", "tail", "--follow", stream]));
     let import = |stream| start(&["stream", "append", stream, "--file", path_str(&file)]);
     let mut imports = streams.map(import);
     let mut peak = 0;

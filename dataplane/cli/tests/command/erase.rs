@@ -133,10 +133,10 @@ fn key_copied_from_json_means_that_key() {
         "a%20%22b'+",
         "b",
     ];
-    let record = |key| format!("{}\n", json!({"key_encoded": key, "value": key}));
-    let input = keys.map(record).concat();
-    dev.run_with_input(["stream", "append", "orders", "--import"], input.as_bytes())
-        .ok();
+    for key in keys {
+        dev.run(["stream", "append", "orders", "--key", key, key])
+            .ok();
+    }
     let mut file = String::new();
     for record in stream(&dev, "read orders --output json")
         .json()
@@ -187,7 +187,7 @@ fn erased_records_stay_placeholders_in_a_copy() {
     assert_eq!(text.stderr.matches("is erased").count(), 1, "{text:?}");
     assert_eq!(stream(&dev, "read orders --key=").ok(), "tea\nmilk\n");
 
-    let export = stream(&dev, "export orders").stdout;
+    let export = dev.run(["export", "orders"]).stdout;
     stream(&dev, "create copy").ok();
     let import = ["stream", "append", "copy", "--import", "--producer=p"];
     // The second import must recognize the placeholders as written.

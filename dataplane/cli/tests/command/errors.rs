@@ -160,7 +160,7 @@ fn missing_stream_suggests_stream_create() {
         &["append", "orders", "tea"],
         &["append", "orders", "tea", "--producer", "p"],
         &["read", "orders"],
-        &["tail", "orders", "-f"],
+        &["stream", "tail", "orders", "-f"],
         &["seal", "orders"],
         &["trim", "orders", "1"],
     ] {
@@ -324,7 +324,7 @@ fn invalid_arguments_are_usage_errors() {
 #[test]
 fn short_namespace_flag_is_not_a_record_count() {
     for line in [
-        "tail orders -n 5",
+        "stream tail orders -n 5",
         "stream tail -n5 orders",
         "stream read orders -n 5",
     ] {
@@ -333,8 +333,8 @@ fn short_namespace_flag_is_not_a_record_count() {
         assert!(error.starts_with(expected), "{line}: {error}");
     }
     for line in [
-        "tail orders -n shop",
-        "tail orders --namespace 5",
+        "stream tail orders -n shop",
+        "stream tail orders --namespace 5",
         "stream ls -n 5",
     ] {
         let error = run(command().args(line.split(' '))).expect_failure(1);

@@ -31,8 +31,8 @@ fn truncated_export_fails_and_its_import_resumes() {
     let dev = dev_with_cursor();
     dev.run(["drain"]).ok();
     dev.run(["drain", "--undo"]).ok();
-    let export = exported(dev.run(["export", "orders"]));
-    assert_eq!(exported(stream(&dev, "export orders")), export);
+    let export = exported(dev.run(["export", "orders", "--from-bucket"]));
+    assert_eq!(exported(dev.run(["export", "orders"])), export);
     let ends: Vec<_> = export.match_indices('\n').map(|(at, _)| at + 1).collect();
     let file = dev.dir.path().join("orders.jsonl");
     for (len, expected, copied) in [
@@ -57,9 +57,9 @@ fn truncated_export_fails_and_its_import_resumes() {
         assert!(cursors(&dev, "copy").is_empty());
     }
     let error = dev
-        .run_with_input(["stream", "append", "copy", "--import"], export.as_bytes())
-        .expect_failure(1);
-    assert!(error.contains("an export needs --producer"), "{error}");
+        .run(["stream", "append", "copy", "--import"])
+        .expect_failure(2);
+    assert!(error.contains("--producer <NAME>"), "{error}");
     for _ in 0..2 {
         dev.run_with_input(IMPORT, export.as_bytes()).ok();
         assert_eq!(stream(&dev, "read copy").ok(), "tea\nmilk\nrice\n");
@@ -69,15 +69,59 @@ fn truncated_export_fails_and_its_import_resumes() {
 }
 
 #[test]
+fn only_a_flag_selects_the_bucket() {
+    let mut dev = dev_with_cursor();
+    dev.run(["drain"]).ok();
+    let export = exported(dev.run(["export", "orders"]));
+    let mut with_variable = dev.command(["export", "orders"]);
+    with_variable.env("PYRAMID_OBJECT_STORE", "file:absent");
+    assert_eq!(exported(run(&mut with_variable)), export);
+    let unreadable = dev.run(["export", "orders", "--object-store=file:absent"]);
+    unreadable.expect_failure(74);
+    for (flag, expected) in [
+        ("--namespace=shop", "leave out --namespace"),
+        ("--writer=a:1", "leave out --writer"),
+        ("--from=1", "--from needs --epoch"),
+    ] {
+        let error = dev
+            .run(["export", "orders", "--from-bucket", flag])
+            .expect_failure(2);
+        assert!(error.contains(expected), "{error}");
+    }
+
+    assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
+    let error = dev.run(["export", "orders"]).expect_failure(1);
+    assert!(error.contains("pass --from-bucket"), "{error}");
+    assert_eq!(
+        exported(dev.run(["export", "orders", "--from-bucket"])),
+        export
+    );
+}
+
+#[test]
+fn output_of_a_read_is_not_imported() {
+    let dev = dev_with_cursor();
+    let read = stream(&dev, "read orders --output json").ok();
+    let error = dev
+        .run_with_input(IMPORT, read.as_bytes())
+        .expect_failure(1);
+    assert!(
+        error.contains("whole output of `pyramid export`"),
+        "{error}"
+    );
+    assert_eq!(stream(&dev, "read copy").ok(), "");
+}
+
+#[test]
 fn import_replaces_a_cursor_only_on_request() {
     let dev = dev_with_cursor();
-    let first = exported(stream(&dev, "export orders"));
+    let first = exported(dev.run(["export", "orders"]));
     dev.run_with_input(IMPORT, first.as_bytes()).ok();
     stream(&dev, "append orders jam --cursor source --base 3 --next 4").ok();
-    stream(&dev, "export orders --from 5").expect_failure(1);
-    let empty = exported(stream(&dev, "export orders --from 4"));
+    dev.run(["export", "orders", "--from=5"]).expect_failure(1);
+    let empty = exported(dev.run(["export", "orders", "--from=4"]));
     assert_eq!(empty.lines().count(), 3, "{empty}");
-    let later = exported(stream(&dev, "export orders --from 3"));
+    let later = exported(dev.run(["export", "orders", "--from=3"]));
     let replace = [
         "stream",
         "append",
@@ -134,7 +178,7 @@ fn export_and_import_name_an_allowed_gap() {
 fn cursors_of_a_file_are_checked_before_its_records_are_appended() {
     let dev = dev_with_cursor();
     let file = dev.dir.path().join("orders.jsonl");
-    std::fs::write(&file, exported(stream(&dev, "export orders"))).unwrap();
+    std::fs::write(&file, exported(dev.run(["export", "orders"]))).unwrap();
     stream(&dev, "append copy jam --cursor source --next 9").ok();
     let import = format!(
         "append copy --import --producer=p --file={}",
@@ -142,17 +186,16 @@ fn cursors_of_a_file_are_checked_before_its_records_are_appended() {
     );
     let error = stream(&dev, &import).expect_failure(1);
     assert!(error.contains("would change source from 9 to 3"), "{error}");
-    let error = via_pusher(&dev, &import).expect_failure(1);
+    let error = via_pusher(&dev, &format!("stream {import}")).expect_failure(1);
     assert!(error.contains("a pusher cannot set cursors"), "{error}");
     assert_eq!(stream(&dev, "read copy").ok(), "jam\n");
 }
 
-/// Runs a `pyramid stream` command as in a Pod.
+/// Runs a command as in a Pod.
 fn via_pusher(dev: &DevProcess, arguments: &str) -> CommandOutput {
     let endpoint = format!("http://{}", dev.startup_info["local"].as_str().unwrap());
     let elsewhere = tempfile::tempdir().unwrap();
     run(command()
-        .arg("stream")
         .args(arguments.split(' '))
         .current_dir(elsewhere.path())
         .env("PYRAMID_PUSHER", endpoint))
@@ -164,14 +207,16 @@ fn refused_export_prints_no_start_line() {
     let error = via_pusher(&dev, "export orders").expect_failure(1);
     assert!(error.contains("which a pusher cannot list"), "{error}");
     dev.run(["drain"]).ok();
-    let error = dev.run(["export", "absent"]).expect_failure(1);
+    let error = dev
+        .run(["export", "absent", "--from-bucket"])
+        .expect_failure(1);
     assert!(error.contains("absent"), "{error}");
 }
 
 #[test]
 fn export_is_not_appended_as_plain_lines() {
     let dev = dev_with_cursor();
-    let export = exported(stream(&dev, "export orders"));
+    let export = exported(dev.run(["export", "orders"]));
     for flag in ["--format=jsonl", "--producer=p"] {
         let error = dev
             .run_with_input(["stream", "append", "copy", flag], export.as_bytes())
@@ -184,11 +229,11 @@ fn export_is_not_appended_as_plain_lines() {
 #[test]
 fn different_export_after_a_cut_needs_a_new_stream() {
     let dev = dev_with_cursor();
-    let export = exported(stream(&dev, "export orders"));
+    let export = exported(dev.run(["export", "orders"]));
     let cut: String = export.split_inclusive('\n').take(3).collect();
     dev.run_with_input(IMPORT, cut.as_bytes()).expect_failure(1);
     for offset in [1, 2] {
-        let other = exported(stream(&dev, &format!("export orders --from {offset}")));
+        let other = exported(dev.run(["export", "orders", &format!("--from={offset}")]));
         let error = dev
             .run_with_input(IMPORT, other.as_bytes())
             .expect_failure(1);

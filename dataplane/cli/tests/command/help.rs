@@ -283,19 +283,13 @@ impl ExampleSandbox {
     }
 }
 
-/// Reduces the duration or data size of an example to the minimum.
+/// Reduces the duration of an example to the minimum.
 fn shorten(line: &str) -> String {
-    let read = "pyramid bench read";
     // No application can listen on port 1.
     if line.starts_with("pyramid test-app") {
         return line.replace("50051", "1").replace("8081", "1") + " --timeout 1s";
     }
-    let line = line.replace("--seconds 2", "--seconds 1");
-    if line.starts_with(read) {
-        format!("{line} --megabytes 1")
-    } else {
-        line
-    }
+    line.replace("--seconds 2", "--seconds 1")
 }
 
 fn try_examples(help: &HelpPage) {

@@ -55,7 +55,7 @@ fn commands_continue_after_the_leader_is_killed() {
             .map(ChildGuard)
             .unwrap()
     };
-    let mut tail = spawn(&["tail", "orders", "-f"]);
+    let mut tail = spawn(&["stream", "tail", "orders", "-f"]);
     let lines = OutputLines::new(tail.0.stdout.take().unwrap());
     let mut append = spawn(&["stream", "append", "orders", "--producer", "shop"]);
     let mut input = append.0.stdin.take().unwrap();

@@ -90,19 +90,19 @@ fn export_is_imported_faithfully_and_only_once() {
     ])
     .ok();
     dev.run(["stream", "create", "copy"]).ok();
-    let export = |stream| dev.run(["stream", "read", stream, "--output", "json"]);
-    let exported = export("orders").ok();
+    let read = |stream| dev.run(["stream", "read", stream, "--output", "json"]);
+    let exported = dev.run(["export", "orders"]).stdout;
     let import = ["stream", "append", "copy", "--import", "--producer", "copy"];
-    // The first run is interrupted within the second line.
-    let cut = exported.find('\n').unwrap() + 9;
+    // The first run is interrupted within the second record.
+    let cut = exported.match_indices('\n').nth(1).unwrap().0 + 9;
     dev.run_with_input(import, &exported.as_bytes()[..cut])
         .expect_failure(1);
     for _ in 0..2 {
         dev.run_with_input(import, exported.as_bytes()).ok();
     }
     assert_eq!(
-        strip_timestamps(export("copy").json()),
-        strip_timestamps(export("orders").json())
+        strip_timestamps(read("copy").json()),
+        strip_timestamps(read("orders").json())
     );
     let as_text = dev
         .command(["stream", "read", "copy"])
@@ -110,7 +110,7 @@ fn export_is_imported_faithfully_and_only_once() {
         .unwrap()
         .stderr;
     assert!(as_text.starts_with(b"the record at offset 0 contains a newline"));
-    assert!(String::from_utf8_lossy(&as_text).contains("`pyramid stream export`"));
+    assert!(String::from_utf8_lossy(&as_text).contains("`pyramid export`"));
     let error = dev
         .run_with_input(import, b"{\"item\":\"tea\"}\n")
         .expect_failure(1);
@@ -210,22 +210,25 @@ fn read_flags_select_the_range() {
         (&["read", "orders", "--from", "1", "--limit", "2"], "1 2"),
         (&["read", "orders", "--last", "2"], "3 4"),
         (&["read", "orders", "--since", &time_ms], "0 1 2 3 4"),
-        (&["tail", "orders", "--last", "1"], "4"),
-        (&["tail", "orders"], "0 1 2 3 4"),
+        (&["stream", "tail", "orders", "--last", "1"], "4"),
+        (&["stream", "tail", "orders"], "0 1 2 3 4"),
         (&["read", "orders", "--since", "1d"], "0 1 2 3 4"),
         (&["read", "orders", "--since=+1d", "-f", "--to=5"], ""),
         (&["read", "orders", "--until", "1d"], ""),
         (&["read", "orders", "--until", &time_ms], ""),
         (
-            &["tail", "orders", "--until=+1d", "-f", "--to=5"],
+            &["stream", "tail", "orders", "--until=+1d", "-f", "--to=5"],
             "0 1 2 3 4",
         ),
         (&["read", "orders", "--from", "1", "--to", "3"], "1 2"),
         (&["read", "orders", "--from", "3", "--to", "3"], ""),
         (&["read", "orders", "--to", "99"], "0 1 2 3 4"),
         (&["read", "orders", "--to", "5", "--follow"], "0 1 2 3 4"),
-        (&["tail", "orders", "--last", "2", "--to", "3"], "1 2"),
-        (&["tail", "orders", "--until", &time_ms], ""),
+        (
+            &["stream", "tail", "orders", "--last", "2", "--to", "3"],
+            "1 2",
+        ),
+        (&["stream", "tail", "orders", "--until", &time_ms], ""),
     ];
     for (arguments, expected) in cases {
         let mut command = dev.command(["stream"]);
@@ -300,7 +303,9 @@ fn follow_stops_at_the_end() {
     let dev = DevProcess::start().with_orders(&["a"]);
     dev.run(["stream", "append", "orders", "b", "--header", "shop=1"])
         .ok();
-    let mut tail = dev.command(["tail", "orders", "-f", "--header", "shop", "--to", "4"]);
+    let mut tail = dev.command([
+        "stream", "tail", "orders", "-f", "--header", "shop", "--to", "4",
+    ]);
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     let mut stdout = BufReader::new(tail.0.stdout.take().unwrap());
     let mut printed = String::new();
@@ -353,7 +358,7 @@ fn lines_are_appended_as_they_arrive() {
 #[test]
 fn tail_exits_when_its_output_is_closed() {
     let dev = DevProcess::start().with_orders(&["tea"]);
-    let mut tail = dev.command(["tail", "orders", "-f"]);
+    let mut tail = dev.command(["stream", "tail", "orders", "-f"]);
     let mut tail = ChildGuard(tail.stdout(Stdio::piped()).spawn().unwrap());
     // Read one line and close the pipe, like `grep -m1`.
     let mut line = String::new();

@@ -79,7 +79,7 @@ fn records_are_escaped_only_on_a_terminal() {
     ];
     for arguments in [
         &["stream", "read", "orders"][..],
-        &["tail", "orders"],
+        &["stream", "tail", "orders"],
         &inspect,
     ] {
         let shown = run_on_terminal(dev.command(arguments), OnTerminal::Stdout);

@@ -202,7 +202,7 @@ async fn single_replica_is_bootstrapped_without_a_raft_port() {
     let machine = Machine::new(TASKS);
     let writer = machine.start(&[]).await;
     let listed = [pyramid_membership::NewReplica {
-        admin: writer.admin.clone(),
+        admin: writer.admin.clone().into(),
         raft_address: "writer:7401".to_owned(),
         writer_address: "writer:7400".to_owned(),
     }];

@@ -162,7 +162,7 @@ impl Cluster {
     }
 
     fn new_replica(&self, replica: usize) -> NewReplica {
-        let admin = self[replica].admin.clone();
+        let admin = self[replica].admin.clone().into();
         NewReplica {
             admin,
             raft_address: raft_address(replica),
@@ -176,7 +176,7 @@ impl Cluster {
             .running
             .iter()
             .flatten()
-            .map(|(writer, _)| writer.admin.clone())
+            .map(|(writer, _)| writer.admin.clone().into())
             .collect();
         let add = add
             .iter()

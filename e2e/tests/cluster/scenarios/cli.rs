@@ -125,7 +125,7 @@ pub(crate) async fn cli_needs_only_a_kubeconfig(cluster: &Cluster) -> anyhow::Re
     // The operator updates the bootstrap ConfigMap asynchronously.
     let not_found = "stream orders not found in namespace outside";
     let gone = async || {
-        let result = alice.try_pyramid(&["tail", "orders"]).await?;
+        let result = alice.try_pyramid(&["stream", "tail", "orders"]).await?;
         Ok(result.stderr.contains(not_found))
     };
     cluster
@@ -160,7 +160,7 @@ async fn use_stream(alice: &CliUser) -> anyhow::Result<()> {
     // The CLI also works under the name of a kubectl plugin.
     let plugin = alice.dir.join("kubectl-pyramid");
     std::os::unix::fs::symlink(program("pyramid")?, &plugin)?;
-    let mut follow = alice.command(&plugin, &["tail", "orders", "--last", "1", "-f"]);
+    let mut follow = alice.command(&plugin, &["stream", "tail", "orders", "--last", "1", "-f"]);
     let mut following = follow.stdout(Stdio::piped()).spawn()?;
     let output = following
         .stdout

@@ -83,7 +83,7 @@ impl Cluster {
     /// Describes the replicas on these hosts as voters.
     pub(super) fn new_replicas(&self, hosts: &[Host]) -> Vec<NewReplica> {
         let describe = |host: &Host| NewReplica {
-            admin: self.replica(*host).admin.clone(),
+            admin: self.replica(*host).admin.clone().into(),
             raft_address: address(*host, RAFT_PORT),
             writer_address: address(*host, WRITER_PORT),
         };
@@ -238,7 +238,7 @@ impl Replica {
             .flags([("--data-dir", data_dir.display())])
             .start()
             .await?;
-        let admin = AdminClient::new(channel(identities.operator(), &admin)?);
+        let admin = AdminClient::new(channel(identities.operator(), &admin)?).into();
         Ok((
             process,
             NewReplica {

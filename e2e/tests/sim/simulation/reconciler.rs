@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use pyramid_membership::admin::Client;
 use pyramid_membership::plan::{self, Step, Volume, WantedVoter};
 use pyramid_protocol::pb::v1::GetInfoRequest;
 use tokio::sync::watch;
@@ -69,11 +70,8 @@ pub(super) async fn reconcile(
             wanted.changed().await?;
             continue;
         }
-        let result = timeout(
-            STEP_TIMEOUT,
-            pyramid_membership::call(&mut admins[callee], leader, step.clone()),
-        )
-        .await;
+        let admin = Client::from(admins[callee].clone());
+        let result = timeout(STEP_TIMEOUT, admin.take_step(leader, step.clone())).await;
         tracing::info!(?step, ?result, "took a step");
     }
 }

@@ -211,7 +211,7 @@ async fn bootstrap_voters(network: &SimNetwork, count: usize) -> anyhow::Result<
         admin,
     } in (0..count).map(ReplicaAddresses::for_replica)
     {
-        let admin = admin::admin_at(network, &admin)?;
+        let admin = admin::admin_at(network, &admin)?.into();
         voters.push(NewReplica {
             admin,
             raft_address: raft,

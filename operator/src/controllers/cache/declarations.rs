@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
+use pyramid_membership::admin::OBJECTS_MAX;
 use pyramid_protocol::pb::{RECOVERED_UID, UNKNOWN_UID, v1 as pb};
 use pyramid_runtime::{Clock as _, SystemClock};
 use sha2::{Digest, Sha256};
@@ -24,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use super::stream_stats::StreamStats;
 use super::writers::{WriterName, WriterTarget};
 use crate::kubernetes::{is_namespace_name, is_object_name};
-use crate::writer_client::{self, AdminError, OBJECTS_MAX};
+use crate::writer_client::{self, AdminError};
 
 /// How long a failed listing is cached, so that the objects of an unresponsive Writer do not delay
 /// those of other Writers. The next successful listing clears the failure.

@@ -110,10 +110,12 @@ impl ActionExecutor<'_> {
                 let Some(leader) = self.observed.leader() else {
                     return Ok(());
                 };
-                Ok(self
-                    .replica(leader.slot.ordinal)?
-                    .set_drained(cluster_id.0, *drained)
-                    .await?)
+                let request = pb::SetDrainedRequest {
+                    cluster_id: cluster_id.0.to_vec().into(),
+                    drained: *drained,
+                };
+                self.replica(leader.slot.ordinal)?.call(request).await?;
+                Ok(())
             }
             WriterAction::EndWindow {
                 cluster_id,
@@ -420,10 +422,11 @@ impl ActionExecutor<'_> {
         cluster_id: ClusterId,
         ignore_other_clusters: bool,
     ) -> Result<(), Error> {
-        let bootstrapped = self
-            .replica(0)?
-            .bootstrap(cluster_id.0, ignore_other_clusters)
-            .await;
+        let request = pb::BootstrapRequest {
+            cluster_id: cluster_id.0.to_vec().into(),
+            ignore_other_clusters,
+        };
+        let bootstrapped = self.replica(0)?.call(request).await;
         if !ignore_other_clusters && matches!(bootstrapped, Err(AdminError::Conflict { .. })) {
             // The next observation has the clusters that the replica has found.
             return Ok(());
@@ -479,7 +482,7 @@ impl ActionExecutor<'_> {
             declared_epoch,
             ..options
         };
-        let started = replica.recover(request).await;
+        let started = replica.call(request).await.map(drop);
         self.report_recovery(started, ordinal, "from the bucket")
             .await
     }
@@ -493,10 +496,12 @@ impl ActionExecutor<'_> {
         let Some(options) = self.use_approval(annotation::CONTINUE_FROM).await? else {
             return Ok(());
         };
-        let started = self
-            .replica(ordinal)?
-            .continue_from_survivor(cluster_id.0, epoch, options.allow_loss)
-            .await;
+        let request = pb::ContinueFromSurvivorRequest {
+            cluster_id: cluster_id.0.to_vec().into(),
+            epoch,
+            allow_loss: options.allow_loss,
+        };
+        let started = self.replica(ordinal)?.call(request).await.map(drop);
         self.report_recovery(started, ordinal, "from its own log")
             .await
     }
@@ -576,9 +581,11 @@ impl ActionExecutor<'_> {
         let Some(leader) = self.observed.leader() else {
             return Ok(());
         };
-        self.replica(leader.slot.ordinal)?
-            .end_recovery_window(cluster_id.0, ended_index)
-            .await?;
+        let request = pb::EndRecoveryWindowRequest {
+            cluster_id: cluster_id.0.to_vec().into(),
+            expected_ended_index: Some(ended_index),
+        };
+        self.replica(leader.slot.ordinal)?.call(request).await?;
         let note = "Ended the recovery window; no recovery can end at an earlier time";
         self.publish_event(EventType::Normal, "RecoveryWindowEnded", note)
             .await;
@@ -590,10 +597,11 @@ impl ActionExecutor<'_> {
             return Ok(());
         };
         if let Some(epoch) = epoch {
-            let discarded = self
-                .replica(leader.slot.ordinal)?
-                .discard_epoch(cluster_id.0, epoch)
-                .await;
+            let request = pb::DiscardEpochRequest {
+                cluster_id: cluster_id.0.to_vec().into(),
+                epoch: Some(epoch),
+            };
+            let discarded = self.replica(leader.slot.ordinal)?.call(request).await;
             if let Err(AdminError::Invalid { message }) = &discarded {
                 // The CLI reads the reason here.
                 let refusal =
@@ -616,19 +624,23 @@ impl ActionExecutor<'_> {
         let Some(leader) = self.observed.leader() else {
             return Ok(());
         };
-        Ok(self
-            .replica(leader.slot.ordinal)?
-            .confirm_kek(cluster_id.0, fingerprint)
-            .await?)
+        let request = pb::ConfirmKekRequest {
+            cluster_id: cluster_id.0.to_vec().into(),
+            fingerprint: fingerprint.to_vec().into(),
+        };
+        self.replica(leader.slot.ordinal)?.call(request).await?;
+        Ok(())
     }
 
     async fn set_feature_level(&self, cluster_id: ClusterId, level: u32) -> Result<(), Error> {
         let Some(leader) = self.observed.leader() else {
             return Ok(());
         };
-        self.replica(leader.slot.ordinal)?
-            .set_feature_level(cluster_id.0, level)
-            .await?;
+        let request = pb::SetFeatureLevelRequest {
+            cluster_id: cluster_id.0.to_vec().into(),
+            level,
+        };
+        self.replica(leader.slot.ordinal)?.call(request).await?;
         let note = format!("Raised the feature level to {level}; older images no longer start");
         self.publish_event(EventType::Normal, "FeatureLevelRaised", &note)
             .await;

@@ -1,4 +1,4 @@
-//! The code shared by the benchmarks: the append workload, the temporary stream and the statistics.
+//! The parts of the benchmark: the append workload, the temporary streams and the statistics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,11 +19,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::admin::{
-    AdminConnection, CallerIdentity, PutOutcome, create_request, grant_to_creator,
-    subscription_request,
-};
-use crate::commands::stream::control::CREATE_BATCH_LEN;
+use crate::admin::{AdminConnection, CREATE_BATCH_LEN, create_request, grant_to_creator};
 use crate::connection::WriterTarget;
 use crate::output::ProgressIndicator;
 
@@ -31,8 +27,8 @@ use crate::output::ProgressIndicator;
 /// compression does not benefit from the repetition.
 const UNIQUE_BYTES: usize = 4 << 20;
 
-/// The number of streams that are sealed or deleted at a time, so that their calls share syncs.
-pub(super) const CONCURRENT_CALLS: usize = 32;
+/// The number of streams that are deleted at a time, so that their calls share syncs.
+const CONCURRENT_CALLS: usize = 32;
 
 // In these templates of a record, `$` is a random hexadecimal digit, `%` a decimal one, and `@` one
 // of 16 letters. e2e/bench/load/records.go generates the same records for other systems.
@@ -149,7 +145,7 @@ impl Workload {
 }
 
 /// Returns an order in JSON with as many items as fit, padded with spaces. A tiny one is cut off.
-pub(super) fn value(len: usize) -> Vec<u8> {
+fn value(len: usize) -> Vec<u8> {
     let frame_len = ORDER_START.len() + ORDER_END.len();
     let items = vec![ORDER_ITEM; (len + 1).saturating_sub(frame_len) / (ORDER_ITEM.len() + 1)];
     let items = items.join(",");
@@ -338,79 +334,35 @@ impl BenchSession {
     }
 }
 
-/// A temporary stream named `bench-…`, and optionally a subscription with the same name.
-pub(super) struct TempStream {
-    pub(super) stream: StreamName,
-    /// The names and ids of this stream and of those from [`Self::multiply`].
+/// Temporary streams named `bench-…`.
+pub(super) struct TempStreams {
+    /// The name and the id of each.
     created: Vec<(StreamName, u64)>,
     admin: AdminConnection,
-    subscription: Option<pb::ObjectRef>,
 }
 
-impl TempStream {
-    /// Creates the stream. With `seal_manually`, its chunk limits are so high that only an explicit
-    /// seal creates a chunk. Otherwise it uses the Writer's defaults.
-    pub(super) async fn create(target: &WriterTarget, seal_manually: bool) -> anyhow::Result<Self> {
-        let mut admin = target.admin().await?;
-        let settings = if seal_manually {
-            pb::StreamSettings {
-                chunk_bytes: 64 << 20,
-                chunk_age_ms: 3_600_000,
-                ..Default::default()
-            }
-        } else {
-            pb::StreamSettings::default()
+impl TempStreams {
+    /// Creates the first stream.
+    pub(super) async fn create(target: &WriterTarget) -> anyhow::Result<Self> {
+        let mut streams = Self {
+            created: Vec::new(),
+            admin: target.admin().await?,
         };
-        let mut created = Vec::new();
-        create_streams(&mut admin, settings, 1, &mut created).await?;
-        let stream = created.first().context("no stream was created")?.0.clone();
-        Ok(Self {
-            stream,
-            created,
-            admin,
-            subscription: None,
-        })
+        streams.multiply(1).await?;
+        Ok(streams)
     }
 
-    /// Creates streams with the Writer's defaults until there are `count`, and returns all names.
+    /// Creates streams until there are `count`, and returns all names.
     pub(super) async fn multiply(&mut self, count: usize) -> anyhow::Result<Vec<StreamName>> {
         while self.created.len() < count {
             let batch_len = (count - self.created.len()).min(CREATE_BATCH_LEN);
-            let settings = pb::StreamSettings::default();
-            create_streams(&mut self.admin, settings, batch_len, &mut self.created).await?;
+            create_streams(&mut self.admin, batch_len, &mut self.created).await?;
         }
         Ok(self.created.iter().map(|(name, _)| name.clone()).collect())
     }
 
-    /// Creates a subscription to the stream that a pusher with the caller's identity can attach to.
-    pub(super) async fn subscribe(&mut self) -> anyhow::Result<()> {
-        let service_accounts = match self.admin.caller() {
-            CallerIdentity::Anonymous => Vec::new(),
-            CallerIdentity::Dev { user } | CallerIdentity::Certificate { user } => {
-                vec![user.as_str().to_owned()]
-            }
-        };
-        let request = subscription_request(self.stream.to_string(), &self.stream, service_accounts);
-        self.subscription = request.object.clone();
-        match self
-            .admin
-            .put_subscriptions(vec![request])
-            .await?
-            .pop()
-            .flatten()
-        {
-            Some(refusal) => Err(anyhow!(refusal.message).context("create subscription")),
-            None => Ok(()),
-        }
-    }
-
-    /// Deletes the subscription and the streams. An error names the one that is left over.
-    pub(super) async fn remove(mut self) -> anyhow::Result<()> {
-        if let Some(object) = self.subscription {
-            self.admin
-                .delete_subscription(self.stream.as_str(), object)
-                .await?;
-        }
+    /// Deletes the streams. An error names the one that is left over.
+    pub(super) async fn remove(self) -> anyhow::Result<()> {
         let delete = |(stream, id): (StreamName, u64)| {
             let mut admin = self.admin.clone();
             async move { admin.delete_stream(&stream, id).await }
@@ -428,7 +380,6 @@ impl TempStream {
 /// if one is refused, so that the others are deleted.
 async fn create_streams(
     admin: &mut AdminConnection,
-    settings: pb::StreamSettings,
     count: usize,
     created: &mut Vec<(StreamName, u64)>,
 ) -> anyhow::Result<()> {
@@ -441,7 +392,7 @@ async fn create_streams(
         requests.push(create_request(
             stream.to_string(),
             &stream,
-            settings,
+            pb::StreamSettings::default(),
             permissions.clone(),
         ));
         names.push(stream);
@@ -450,8 +401,8 @@ async fn create_streams(
     let mut result = Ok(());
     for (stream, outcome) in names.into_iter().zip(outcomes) {
         match outcome {
-            PutOutcome::Applied { info, created: _ } => created.push((stream, info.stream_id)),
-            PutOutcome::Refused(refusal) => {
+            Ok(declared) => created.push((stream, declared.stream.stream_id)),
+            Err(refusal) => {
                 result = Err(anyhow!("create stream {stream}: {}", refusal.message));
             }
         }

@@ -14,7 +14,7 @@ use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 
 use super::plan::{Delivery, Plan};
-use crate::admin::{AdminConnection, PutOutcome, create_request, grant_to_creator, update_request};
+use crate::admin::{AdminConnection, create_request, grant_to_creator, update_request};
 use crate::commands::sub::writer;
 use crate::output::{print_notice, shell_quote};
 
@@ -174,9 +174,9 @@ async fn declare_stream(
         }
     };
     match admin.put_stream(put).await? {
-        PutOutcome::Applied { created, .. } => Ok(created),
-        PutOutcome::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => Ok(false),
-        PutOutcome::Refused(refusal) => bail!("{}", refusal.message),
+        Ok(declared) => Ok(declared.created),
+        Err(refusal) if refusal.reason() == Reason::AlreadyExists => Ok(false),
+        Err(refusal) => bail!("{}", refusal.message),
     }
 }
 

@@ -4,16 +4,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
+use pyramid_membership::admin::Client;
 use pyramid_membership::plan::{self, Step};
 use pyramid_protocol::limits::VOTERS_MAX;
-use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use pyramid_storage::ClusterId;
 use serde_json::json;
-use tonic::transport::Channel;
 
+use crate::admin::admin_error;
 use crate::admin::replicas::{ADMIN_PORT_OFFSET, ReplicaAddresses, ReplicaClients, fetch_status};
-use crate::admin::status_error;
 use crate::connection::WriterTarget;
 use crate::output::{Output, pluralize, print_notice};
 
@@ -192,7 +191,7 @@ fn is_loopback(address: &str) -> bool {
 /// Returns the leader, and fails if the only listed replica is not the leader.
 pub(super) async fn find_leader(
     clients: &ReplicaClients,
-) -> anyhow::Result<(AdminClient<Channel>, pb::GetInfoResponse)> {
+) -> anyhow::Result<(Client, pb::GetInfoResponse)> {
     let (rpc, info) = clients.leader().await?;
     ensure!(info.fence.is_empty(), "{}", info.fence);
     ensure!(
@@ -282,7 +281,7 @@ async fn join(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let (clients, _) = target.replica_clients().await?;
-    let (mut rpc, leader) = find_leader(&clients).await?;
+    let (rpc, leader) = find_leader(&clients).await?;
     let members = plan::members(&leader);
     let mut voters: Vec<u64> = leader
         .voters
@@ -296,7 +295,7 @@ async fn join(
         admin,
     } in &new
     {
-        let info = fetch_status(clients.client(admin)?).await;
+        let info = fetch_status(&clients.client(admin)?).await;
         let info =
             info.with_context(|| format!("query the replica at {admin}; see --new-admin"))?;
         probe(target, writer, &info.disk_id).await?;
@@ -334,9 +333,10 @@ async fn join(
     );
     if leader.raft_address.is_empty() {
         let own = own_addresses(&leader, target.writers(), &new)?;
-        let set = pyramid_membership::call(&mut rpc, &leader, Step::SetAddress(own))
+        let set = rpc
+            .take_step(&leader, Step::SetAddress(own))
             .await
-            .map_err(status_error);
+            .map_err(admin_error);
         print_notice(&set.with_context(|| {
             format!("replica {} needs --raft-listen, and `pyramid replica set-address` if its Raft port is not the next one", leader.node_id)
         })?);
@@ -407,7 +407,7 @@ pub(super) async fn set_address(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let SetAddressArgs { id, address, raft } = args;
-    let (mut rpc, leader) = find_leader(&target.replica_clients().await?.0).await?;
+    let (rpc, leader) = find_leader(&target.replica_clients().await?.0).await?;
     let old = find_member(&leader, id)?.with_context(|| format!("replica {id} was removed"))?;
     let raft_address = raft.map_or_else(|| shift_port(&address, RAFT_PORT_OFFSET), Ok)?;
     probe(target, &address, &old.disk_id).await?;
@@ -417,9 +417,7 @@ pub(super) async fn set_address(
         writer_address: address,
         ..old
     });
-    let set = pyramid_membership::call(&mut rpc, &leader, step)
-        .await
-        .map_err(status_error);
+    let set = rpc.take_step(&leader, step).await.map_err(admin_error);
     output.print(&set.context("set the address")?, &json)
 }
 

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pyramid_membership::admin::Client;
 use pyramid_protocol::epoch::are_siblings;
-use pyramid_protocol::pb::v1::admin_client::AdminClient;
 use pyramid_protocol::pb::v1::{self as pb, DataState};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-use tonic::transport::Channel;
 
+use crate::admin::admin_error;
 use crate::admin::replicas::{ReplicaClients, fetch_status};
-use crate::admin::status_error;
 use crate::connection::WriterTarget;
 use crate::output::{Output, format_table, format_time, known_time, print_notice};
 
@@ -83,7 +82,7 @@ pub(super) async fn run(
     let chosen = survivors.iter().find(|(_, info)| info.node_id == id);
     let (address, info) = chosen
         .with_context(|| format!("replica {id} does not respond, or is not listed in --admin"))?;
-    let mut rpc = clients.client(address)?;
+    let rpc = clients.client(address)?;
     let is_under_way = info.recovery.as_ref().is_some_and(|it| !it.step.is_empty());
     let is_refused = info.peers.is_empty() && !info.fence.is_empty();
     let is_done = info.epoch > 0 && info.peers.is_empty() && !info.starting && !is_refused;
@@ -101,10 +100,7 @@ pub(super) async fn run(
             epoch: info.epoch,
             allow_loss: args.allow_loss,
         };
-        let requested = rpc
-            .continue_from_survivor(request)
-            .await
-            .map_err(status_error);
+        let requested = rpc.call(request).await.map_err(admin_error);
         requested.with_context(|| format!("continue from replica {id}"))?;
     }
     let info = wait(&rpc)
@@ -134,10 +130,10 @@ async fn fetch_survivors(clients: &ReplicaClients) -> Vec<(&str, pb::GetInfoResp
 }
 
 /// Prints the steps, and returns the status of the survivor once it leads.
-async fn wait(rpc: &AdminClient<Channel>) -> anyhow::Result<pb::GetInfoResponse> {
+async fn wait(rpc: &Client) -> anyhow::Result<pb::GetInfoResponse> {
     let mut last_step = String::new();
     loop {
-        let info = fetch_status(rpc.clone()).await?;
+        let info = fetch_status(rpc).await?;
         let pb::Recovery { step, error, .. } = info.recovery.clone().unwrap_or_default();
         ensure!(error.is_empty(), "{error}");
         if step.is_empty() && !info.starting {

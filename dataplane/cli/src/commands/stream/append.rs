@@ -48,7 +48,7 @@ Examples:
   pyramid stream append orders --key ann tea
   pyramid stream append orders --file orders.jsonl --key-field item
   pyramid stream append orders --file day-7.jsonl --producer day-7
-  pyramid stream export kept | pyramid stream append orders --import --producer copy
+  pyramid export kept | pyramid stream append orders --import --producer copy
   pyramid stream append orders --key ann tea --unchanged-since 4711:0:900
   pyramid stream append orders tea --cursor import --next 1  # Create a cursor
   pyramid stream append orders milk --cursor import --base 1 --next 2
@@ -58,8 +58,8 @@ has grown: lines that the producer already wrote are skipped. A last line withou
 left for the next run. Each input needs its own producer name. The Writer may evict a producer
 that has been idle for a day. A repeated run then fails, and appends nothing.
 
-With --import, an export needs --producer. A truncated one fails, and sets no cursors. Setting them
-needs the same permission as `pyramid stream cursor set`. After any failure, repeat the command.
+With --import, a truncated export fails, and sets no cursors. Setting them needs the same
+permission as `pyramid stream cursor set`. After any failure, repeat the command.
 
 With --unchanged-since or --cursor, the whole input is one append of at most 4,096 records and
 2 MiB, which is written completely or not at all. A cursor also moves if the input is empty, so do
@@ -87,9 +87,10 @@ pub(super) struct Args {
     #[arg(long, value_enum, value_name = "FORMAT")]
     format: Option<LineFormat>,
 
-    /// Read an export with its cursors, or whole records as `pyramid stream read --output json`
-    /// prints them. They keep their keys, values and headers, and get new offsets and times.
-    #[arg(long, conflicts_with_all = ["format", "headers"])]
+    /// Read the output of `pyramid export`, with its cursors. The records keep their keys, values and
+    /// headers, and get new offsets and times. Needs --producer, so that you can repeat the import.
+    #[arg(long, requires = "producer",
+          conflicts_with_all = ["format", "headers", "records", "unchanged_since", "cursor", "base", "next"])]
     import: bool,
 
     /// Let the cursors of an export replace other values, as when it continues an earlier export.
@@ -170,7 +171,6 @@ pub(super) async fn run(
     let rules = LineRules::new(format, template.value_len_max());
     let rules = LineRules {
         needs_newline: producer.is_some() && !import,
-        refuses_export: producer.is_none(),
         key_field,
         ..rules
     };

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::cursor::LOST_ADVICE;
 use super::erasures::{progress_json, progress_text};
 use super::permissions::{PermissionArgs, update_stream};
-use crate::admin::{PutOutcome, create_request, grant_to_creator};
+use crate::admin::{CREATE_BATCH_LEN, create_request, grant_to_creator};
 use crate::backend::{Backend, BackendArgs};
 use crate::cluster;
 use crate::connection::{AccessMethod, explain, explain_missing, get_stream};
@@ -23,9 +23,6 @@ use crate::output::{
     known_time, pluralize, truncate_with_ellipsis, undo_hint,
 };
 use crate::records::offset::OffsetArg;
-
-/// The maximum number of streams that one Admin call creates.
-pub(crate) const CREATE_BATCH_LEN: usize = 1_000;
 
 /// How long `seal --wait` waits for the next chunk to be uploaded.
 const SHIP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -129,12 +126,12 @@ pub(super) async fn create(
         let put = put.context("create streams")?;
         for (name, put) in names.iter().zip(put) {
             let refusal = match put {
-                PutOutcome::Applied { info, created: _ } => {
+                Ok(declared) => {
                     let created = format!("created stream {name}");
-                    ignore_closed(output.print(&created, &created_json(&info)))?;
+                    ignore_closed(output.print(&created, &created_json(&declared.stream)))?;
                     continue;
                 }
-                PutOutcome::Refused(refusal) => refusal,
+                Err(refusal) => refusal,
             };
             if refusal.reason() != Reason::AlreadyExists {
                 refusals.push(format!("create stream {name}: {}", refusal.message));
@@ -219,7 +216,7 @@ pub(super) async fn seal(
 }
 
 /// Seals the open chunk and, with `wait`, waits until it is uploaded. Returns the sealed offset.
-pub(crate) async fn seal_stream(
+async fn seal_stream(
     client: &Client,
     name: &StreamName,
     access: AccessMethod,

@@ -8,7 +8,7 @@ use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Grantee, SpiffeId, StreamName};
 use serde_json::json;
 
-use crate::admin::{AdminConnection, PutOutcome, add_identities, update_request};
+use crate::admin::{AdminConnection, add_identities, update_request};
 use crate::backend::BackendArgs;
 use crate::certificates::IdentityArg;
 use crate::connection::explain_missing;
@@ -233,9 +233,9 @@ pub(super) async fn update_stream(
         }
         let put = update_request(name, Some(after.0), object, after.1.clone());
         match admin.put_stream(put).await? {
-            PutOutcome::Applied { .. } => return Ok(after),
-            PutOutcome::Refused(refusal) if refusal.reason() == Reason::AlreadyExists => {}
-            PutOutcome::Refused(refusal) => bail!("update stream {name}: {}", refusal.message),
+            Ok(_) => return Ok(after),
+            Err(refusal) if refusal.reason() == Reason::AlreadyExists => {}
+            Err(refusal) => bail!("update stream {name}: {}", refusal.message),
         }
     }
     bail!("update of stream {name} keeps conflicting with other updates; try again")

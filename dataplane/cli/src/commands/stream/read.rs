@@ -33,7 +33,7 @@ Examples:
   pyramid stream read orders --key ann --last 5
 
 On a terminal, control characters are escaped. A pipe or a file gets the exact bytes.
-Keys and headers are printed with --output json. To copy a stream, use `pyramid stream export`.")]
+Keys and headers are printed with --output json. To copy a stream, use `pyramid export`.")]
 pub(super) struct ReadArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]

@@ -1,20 +1,15 @@
 //! Reads a stream for `pyramid stream read` and `erase`, and reports progress and lost connections.
 
-use std::time::Duration;
-
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use futures::StreamExt;
-use pyramid_client::read::{Error, Options, ReadEvent, Start};
+use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader};
-use pyramid_protocol::pb::v1::{self as pb, Reason, refusal};
+use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Position, StreamName};
 
-use crate::connection::{AccessMethod, explain_refusal};
+use crate::connection::{AccessMethod, DISCONNECT_TIMEOUT, read_error};
 use crate::output::{Output, ProgressIndicator, print_notice, print_record};
 use crate::records::selection::Selection;
-
-/// Without `--follow`, a read fails after being disconnected for this long.
-pub(super) const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The progress bar appears after this many records in a row were read without printing one.
 const SILENT_RECORDS_MAX: u64 = 10_000;
@@ -256,7 +251,7 @@ impl Scanner {
                     self.has_split_record = true;
                     print_notice(&format!(
                         "the record at offset {offset} contains a newline, so it looks like several; \
-                         use --output json, or `pyramid stream export` to copy the stream"
+                         use --output json, or `pyramid export` to copy the stream"
                     ));
                 }
             }
@@ -312,23 +307,5 @@ impl ConnectionReporter {
         };
         print_notice(&format!("read interrupted, {action}: {reason}"));
         self.printed_reasons.push(reason);
-    }
-}
-
-pub(super) fn read_error(name: &StreamName, access: AccessMethod, error: Error) -> anyhow::Error {
-    let Error::Refused(refusal) = error else {
-        return error.into();
-    };
-    match (refusal.reason(), &refusal.detail) {
-        (Reason::Trimmed, Some(refusal::Detail::FirstOffset(first))) => {
-            anyhow!("{}; resume with --from {first}", refusal.message)
-        }
-        (Reason::AheadOfStream, Some(refusal::Detail::NextOffset(next))) => {
-            anyhow!(
-                "the offset is beyond the end of stream {name}, whose next offset is {next}; use \
-                 --from {next} to start there"
-            )
-        }
-        _ => explain_refusal(name, access, &refusal),
     }
 }

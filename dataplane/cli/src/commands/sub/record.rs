@@ -13,13 +13,11 @@ use pyramid_protocol::{Offset, StreamName, key};
 use tokio::time::{Instant, timeout_at};
 
 use super::model::token;
-use crate::connection::{WriterTarget, explain_refusal};
+use crate::connection::{DISCONNECT_TIMEOUT, WriterTarget, explain_refusal};
 use crate::output::{
     escape_for_terminal, format_bytes, format_time, pluralize, truncate_with_ellipsis,
 };
 
-/// A read fails after being disconnected for this long.
-const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of a record is shown, so that the question stays on the screen with it.
 const VALUE_CHARS_MAX: usize = 1000;
 const HEADER_CHARS_MAX: usize = 200;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pyramid_membership::NewReplica;
+use pyramid_membership::admin::Client;
 use pyramid_membership::plan::{self, Step};
 use pyramid_protocol::pb::v1::{self as pb, DataState, Reason};
 use pyramid_writer::task::Task;
@@ -10,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::objects::SHORT_AGES;
 use super::{ALL_REPLICAS, BASE_TASKS, Cluster, SNAPSHOT_TASKS, raft_address, writer_address};
-use crate::harness::{CLUSTER, append, refusal, wait_until};
+use crate::harness::{CLUSTER, append, wait_until};
 
 impl Cluster {
     /// Starts three replicas, of which the first is a single one with the stream `a` and a record.
@@ -28,13 +29,11 @@ impl Cluster {
     /// Takes one step on the leader, and returns the reason and the message of a refusal.
     pub(super) async fn step(&self, step: Step) -> Result<(), (Reason, String)> {
         let leader = &self[self.leader().await];
-        let result =
-            pyramid_membership::call(&mut leader.admin.clone(), &leader.get_info().await, step)
-                .await;
+        let admin = Client::from(leader.admin.clone());
+        let result = admin.take_step(&leader.get_info().await, step).await;
         result
             .map(drop)
-            .map_err(refusal)
-            .map_err(|it| (it.reason(), it.message))
+            .map_err(|it| (it.refusal.reason(), it.refusal.message))
     }
 
     /// Adopts an empty replica, and describes it.

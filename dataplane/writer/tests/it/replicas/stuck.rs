@@ -56,7 +56,7 @@ fn start(dir: &TestDir, replica: usize, serving: &Runtime, test: &Runtime) -> (W
         }
     });
     let member = NewReplica {
-        admin: clients.admin.clone(),
+        admin: clients.admin.clone().into(),
         raft_address: addresses.raft.unwrap().to_string(),
         writer_address: address.clone(),
     };

@@ -1,4 +1,4 @@
-//! `pyramid stream export`: prints the records and cursors of a stream from its running Writer.
+//! Exports the records and cursors of a stream from its running Writer.
 
 use anyhow::{Context, ensure};
 use futures::StreamExt;
@@ -7,47 +7,27 @@ use pyramid_client::{Client, Reader};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position, StreamName};
 
-use super::scan::{DISCONNECT_TIMEOUT, read_error};
-use crate::backend::BackendArgs;
-use crate::connection::{AccessMethod, ChunkArgs, explain, get_stream};
+use crate::connection::{
+    AccessMethod, ChunkArgs, DISCONNECT_TIMEOUT, WriterTarget, explain, get_stream, read_error,
+};
 use crate::export_file::{ExportPrinter, LOST_CURSORS};
 use crate::output::{Output, print_notice};
 
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  pyramid stream export orders > export.jsonl
-
-Prints JSON lines, which `pyramid stream append --import` restores in another stream. Their last
-line proves that they are complete. For records that were trimmed or removed, use `pyramid export`,
-which reads the object store.")]
-pub(super) struct Args {
-    /// The name of the stream.
-    #[arg(value_name = "STREAM")]
+pub(super) async fn export(
+    target: &WriterTarget,
+    client: Client,
     name: StreamName,
-
-    /// Start at this offset, such as the end of an earlier export. Default: the oldest record.
-    #[arg(long = "from", value_name = "OFFSET")]
     from_offset: Option<u64>,
-
-    #[command(flatten)]
     chunks: ChunkArgs,
-}
-
-pub(super) async fn run(
-    args: Args,
-    backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let (target, name) = backend.resolve_stream(args.name).await?;
     let access = target.access();
-    let client = target.client().await?;
     let info = get_stream(&client, &name, access).await?;
     let cursors = cursors_at(&info, &client, &name, access).await?;
     let start = Position::try_from(pb::Position {
         stream_id: info.stream_id,
         epoch: info.epoch,
-        offset: args.from_offset.unwrap_or(info.first_offset),
+        offset: from_offset.unwrap_or(info.first_offset),
     })?;
     let first = start.offset;
     let next = Offset::new(info.next_offset);
@@ -56,7 +36,7 @@ pub(super) async fn run(
         "offset {first} is beyond the end of the stream at {next}"
     );
     let options = Options {
-        fetcher: Some(target.fetcher(args.chunks)?),
+        fetcher: Some(target.fetcher(chunks)?),
         follow: false,
         give_up_after: Some(DISCONNECT_TIMEOUT),
         ..Options::from_position(name.clone(), start)
