@@ -251,6 +251,13 @@ components:
           properties:
             cause: {type: string, description: "`skipped`, `parked` or `moved`. Later releases may add causes."}
             position: {$ref: "#/components/schemas/Position"}
+        erased:
+          type: object
+          description: Present if the push moves past erased records, which all lie from `base_offset` up to `next_offset`.
+          required: [base_offset, next_offset]
+          properties:
+            base_offset: {type: integer, format: int64}
+            next_offset: {type: integer, format: int64}
     Stored:
       type: object
       description: The position that is stored.

@@ -68,8 +68,7 @@ pub const END_RECOVERY_WINDOW: &str = "pyramid.dev/end-recovery-window";
 /// removes it.
 pub const DISCARD_EPOCH: &str = "pyramid.dev/discard-epoch";
 /// Writer annotation that approves continuing from one surviving replica after the quorum was lost.
-/// The value is `POD@TOKEN`, with the token of [`RECOVER`]. For a single replica that was refused,
-/// [`ALLOW_LOSS`] may follow it after a comma.
+/// The value is `POD@TOKEN`, with the token of [`RECOVER`].
 pub const CONTINUE_FROM: &str = "pyramid.dev/continue-from";
 /// Writer annotation that lists the UIDs of volume claims, separated by commas or spaces. Their data
 /// is deleted, and their replicas get new volumes.

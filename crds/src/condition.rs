@@ -135,6 +135,8 @@ pub mod reasons {
     pub const EXPANSION_UNSUPPORTED: &str = "ExpansionUnsupported";
     /// `StorageReady`: a replica's volume is damaged, or that of the only replica is empty.
     pub const VOLUME_UNUSABLE: &str = "VolumeUnusable";
+    /// `Stalled`: a volume of a replaced Writer has records that its replica could not hand in.
+    pub const VOLUME_HAS_RECORDS: &str = "VolumeHasRecords";
     /// `StorageReady`: a replica cannot run, because the node with its volume is unavailable.
     pub const VOLUME_STRANDED: &str = "VolumeStranded";
     /// `StorageReady`: a volume is to be replaced, and its data may last only as long as its Pod.

@@ -119,7 +119,8 @@ pub struct StreamSpec {
         )
     )]
     pub readers: Option<Vec<Account>>,
-    /// The service accounts that may trim or erase records, and seal chunks. Defaults to none.
+    /// The service accounts that may trim records, seal chunks, and change producers and cursors.
+    /// Defaults to none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 32),
@@ -129,6 +130,16 @@ pub struct StreamSpec {
         )
     )]
     pub managers: Option<Vec<Account>>,
+    /// The service accounts that may erase records, which cannot be undone. Defaults to none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        length(max = 32),
+        extend(
+            "x-kubernetes-list-type" = "map",
+            "x-kubernetes-list-map-keys" = ["namespace", "serviceAccount"]
+        )
+    )]
+    pub erasers: Option<Vec<Account>>,
     /// Limits how long records are kept. If unset, records are kept forever. Records are deleted
     /// oldest first in chunks of a few megabytes, so slightly more data than configured may be
     /// retained.

@@ -376,7 +376,7 @@ pub struct ObjectStore {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 600))]
     pub archive_interval_seconds: Option<i32>,
-    /// How far back a recovery can end, and how far a copy of the bucket may lag, in seconds. Deleted
+    /// How far back an export can read, and how far a copy of the bucket may lag, in seconds. Deleted
     /// Streams and old keys leave the bucket after one to three such windows. Defaults to 3600.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 2_592_000))]

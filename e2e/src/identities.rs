@@ -99,7 +99,8 @@ impl Identities {
         Ok(StreamPermissions {
             appenders: both.clone(),
             readers: both,
-            managers: vec![user],
+            managers: vec![user.clone()],
+            erasers: vec![user],
         })
     }
 

@@ -309,7 +309,9 @@ impl CallArgs {
                     .collect();
                 ProbeOutcome::Done(json!({"streams": names}))
             }
-            FromWriter::Leases(_) => anyhow::bail!("leases arrived before the assignment"),
+            FromWriter::Leases(_) | FromWriter::Erasures(_) => {
+                anyhow::bail!("the first message is no assignment")
+            }
             FromWriter::Refused(refusal) => ProbeOutcome::from_refusal(&refusal),
         })
     }

@@ -202,6 +202,29 @@ pub enum Error {
     PositionsLost,
 }
 
+/// What a delivery must know about the handler of its pushes. The default describes an application's
+/// own push handler.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HandlerProperties {
+    /// Whether it keeps its position in the application's database. It then detects a repeated push,
+    /// but a rollback or a restore can undo one that it has accepted.
+    pub(crate) has_database: bool,
+    /// Whether a recovery of the Writer moves its position back together with the records.
+    pub(crate) follows_recoveries: bool,
+    /// Whether each record of a push has a request, and a timeout, of its own.
+    pub(crate) has_request_per_record: bool,
+}
+
+impl Default for HandlerProperties {
+    fn default() -> Self {
+        Self {
+            has_database: true,
+            follows_recoveries: false,
+            has_request_per_record: false,
+        }
+    }
+}
+
 /// The response to a push, or the reason why there is none.
 pub(crate) type SendResult = Result<pb::PushResponse, Error>;
 

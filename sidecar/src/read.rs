@@ -5,5 +5,6 @@
 //! shard 0 of 1.
 
 pub(crate) mod buffer;
+pub(crate) mod erasures;
 pub(crate) mod shared;
 pub(crate) mod stream;

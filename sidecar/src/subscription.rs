@@ -31,6 +31,7 @@ use crate::fault_log::FaultLog;
 use crate::graceful_stop::GracefulStop;
 use crate::memory::PushBudget;
 use crate::metrics::Metrics;
+use crate::read::erasures::KnownErasures;
 use crate::read::shared::SharedReads;
 use crate::read::stream::ReadContext;
 use crate::routes::{DeliveryRoute, Routes};
@@ -137,12 +138,14 @@ impl SubscriptionTask {
             assigned.clone(),
             self.timing.push_timeout,
         ));
+        let erasures = KnownErasures::default();
         let attachment = AttachmentTask {
             client: upstream.client.clone(),
             board: self.board.clone(),
             subscription: Arc::clone(&self.name),
             pod: self.pod.clone(),
             assignment,
+            erasures: erasures.clone(),
             application_health: application_health.clone(),
         };
         let shared = WorkerContext {
@@ -150,6 +153,7 @@ impl SubscriptionTask {
                 client: upstream.client.clone(),
                 fetcher: upstream.fetcher.clone(),
                 budget: self.memory.clone(),
+                erasures,
                 metrics: self.metrics.clone(),
             }),
             application,

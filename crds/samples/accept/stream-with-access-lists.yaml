@@ -14,4 +14,5 @@ spec:
     - namespace: reports
       serviceAccount: "*"
   managers: []
+  erasers: [{serviceAccount: privacy}]
   deletionPolicy: Delete

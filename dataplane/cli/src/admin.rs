@@ -442,8 +442,8 @@ pub(crate) fn create_request(
     }
 }
 
-/// Grants all permissions to the creator of a stream. With `pyramid dev`, also grants append and
-/// read to the pusher, whose identity its applications share.
+/// Lets the creator of a stream append, read and manage. With `pyramid dev`, it may also erase, and
+/// the pusher, whose identity its applications share, may append and read.
 pub(crate) fn grant_to_creator(
     permissions: &mut pb::StreamPermissions,
     caller: &CallerIdentity,
@@ -451,9 +451,10 @@ pub(crate) fn grant_to_creator(
     match caller {
         // Without TLS there are no identities, and everything is allowed.
         CallerIdentity::Anonymous => {}
-        CallerIdentity::Certificate { user } => grant_all(permissions, user),
+        CallerIdentity::Certificate { user } => grant_ordinary(permissions, user),
         CallerIdentity::Dev { user } => {
-            grant_all(permissions, user);
+            grant_ordinary(permissions, user);
+            add_identities(&mut permissions.erasers, &[user.as_str().to_owned()]);
             let pusher = [certificates::pusher(user.trust_domain())?
                 .as_str()
                 .to_owned()];
@@ -464,13 +465,14 @@ pub(crate) fn grant_to_creator(
     Ok(())
 }
 
-/// Grants all permissions to an identity.
-pub(crate) fn grant_all(permissions: &mut pb::StreamPermissions, identity: &SpiffeId) {
+/// Grants all permissions but that to erase.
+pub(crate) fn grant_ordinary(permissions: &mut pb::StreamPermissions, identity: &SpiffeId) {
     let all = [identity.as_str().to_owned()];
     let pb::StreamPermissions {
         appenders,
         readers,
         managers,
+        erasers: _,
     } = permissions;
     [appenders, readers, managers]
         .into_iter()

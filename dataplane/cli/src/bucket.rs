@@ -9,7 +9,7 @@ use pyramid_storage::object_store::StoreSettings;
 use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore, clusters, owner_file};
 use pyramid_writer::config::ObjectArgs;
 use pyramid_writer::recover::{
-    DrainError, Error, Options, Recovery, RecoveryProgress, RecoverySource,
+    DrainError, Error, ExportTarget, Options, Recovery, RecoveryProgress, RecoverySource,
 };
 use tokio::sync::watch;
 
@@ -168,14 +168,14 @@ impl Bucket {
     pub(crate) async fn plan_stream(
         &self,
         options: Options,
-        only: Option<&str>,
+        only: Option<ExportTarget<'_>>,
         progress: watch::Sender<RecoveryProgress>,
     ) -> anyhow::Result<Recovery> {
         // A future time must not become valid because a large bucket takes long to read.
         let wall_ms = SystemClock.wall_ms();
         let opened = Recovery::open_stream(self.source(), options, only, progress).await;
         let recovery = opened.map_err(explain_error)?;
-        if let Some(until_ms) = options.until_ms {
+        if let Some(until_ms) = only.and_then(|it| it.until_ms) {
             past_time::check(until_ms, wall_ms, recovery.report().newest_ms)
                 .map_err(|error| UsageError(format!("--until: {error}")))?;
         }

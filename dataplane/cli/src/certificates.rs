@@ -248,7 +248,7 @@ fn load_or_create_ca(
     clock: &dyn Clock,
 ) -> anyhow::Result<Authority> {
     let hint = format!(
-        "remove {} to recreate all certificates, then rerun `pyramid certificate issue` for any \
+        "move {} away to recreate all certificates, then rerun `pyramid certificate issue` for any \
          additional identities",
         directory.parent().unwrap_or(directory).display()
     );

@@ -758,7 +758,7 @@ pub(crate) fn explain_refusal(
              with `pyramid stream grant {quoted} --append NAME --read NAME`"
         ),
         (AccessMethod::Direct, Reason::Denied) => {
-            let flag = ["append", "read", "manage"]
+            let flag = ["append", "read", "manage", "erase"]
                 .into_iter()
                 .find(|it| message.contains(&format!("lacks the {it} permission")))
                 .map_or_else(String::new, |it| format!(" --{it} NAME"));

@@ -54,6 +54,7 @@ const HIDDEN: [(&[&str], &[&str]); 5] = [
             "sub scale",
             "sub status",
             "sub unskip",
+            "verify",
         ],
     ),
     // These never call the Admin service.

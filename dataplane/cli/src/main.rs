@@ -30,6 +30,7 @@ mod export_file;
 mod help;
 mod output;
 mod records;
+mod recovery_report;
 mod signals;
 
 use std::process::ExitCode;

@@ -5,7 +5,6 @@ use anyhow::bail;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 
-use crate::commands::replica::list::WriterReport;
 use crate::connection::WriterTarget;
 use crate::output::Output;
 
@@ -45,10 +44,6 @@ pub(crate) enum Cluster {}
 
 impl Cluster {
     pub(crate) fn label(&self) -> String {
-        match *self {}
-    }
-
-    pub(crate) async fn replica_report(&self, _: Option<&str>) -> anyhow::Result<WriterReport> {
         match *self {}
     }
 

@@ -178,6 +178,10 @@ pub struct FakeWriterState {
     pub hellos: BTreeMap<String, pb::AttachHello>,
     /// The number of currently attached pushers.
     pub attached: usize,
+    /// The number of calls of [`FakeWriter::erase`].
+    pub erasure_version: u64,
+    /// Whether questions about erasures get no answer, as from a replica that is cut off.
+    pub ignores_erasure_checks: bool,
     /// The positions of at-least-once subscriptions.
     pub positions: FakePositions,
     last_id: u64,
@@ -437,6 +441,7 @@ impl FakeWriter {
     /// Erases records that are not shipped yet.
     pub fn erase(&self, name: &str, is_selected: impl Fn(u64) -> bool) {
         self.change(|state| {
+            state.erasure_version += 1;
             for batch in &mut state.streams.get_mut(name).unwrap().batches {
                 if let Some(erased) = batch.erase(|offset, _| is_selected(offset.get())).unwrap() {
                     *batch = erased;

@@ -236,13 +236,11 @@ impl Client {
     }
 
     /// Returns the status of the replica, which it reports at once in every state.
-    #[must_use]
     pub fn fetch_status(&self) -> Call<'static, pb::GetInfoResponse> {
         pb::GetInfoRequest {}.send(self.clone().with_timeout(STATUS_TIMEOUT))
     }
 
     /// Declares streams, and returns one result for each, in request order.
-    #[must_use]
     pub fn put_streams(
         &self,
         cluster_id: Bytes,
@@ -265,7 +263,6 @@ impl Client {
     }
 
     /// Declares subscriptions, and returns the refusal of each one, in request order.
-    #[must_use]
     pub fn put_subscriptions(
         &self,
         cluster_id: Bytes,
@@ -340,7 +337,6 @@ impl Client {
 
     /// Makes the call of a step, and describes its effect. The client must lead to the empty replica
     /// for [`Step::Adopt`], and otherwise to the replica that has sent `leader`.
-    #[must_use]
     pub fn take_step(&self, leader: &pb::GetInfoResponse, step: Step) -> Call<'_, String> {
         let cluster_id = leader.cluster_id.clone();
         let expected_config_index = leader.config_index;

@@ -189,7 +189,7 @@ impl MemberChange {
             Step::Wipe(index) => {
                 let address = wanted.get(index).map_or("", |it| &it.writer_address);
                 let message = format!(
-                    "the replica at {address} has the data of a former member; stop it, empty its data directory and start it again"
+                    "the replica at {address} has the data of a former member; restart it with a new data directory"
                 );
                 Err(Refusal::new(Reason::Invalid, message).into())
             }

@@ -262,8 +262,8 @@ fn all_differ(leader: &pb::GetInfoResponse, learners: &[&pb::PeerInfo]) -> Optio
     let id = leader.node_id;
     Some(Step::Blocked(format!(
         "all new replicas have {what} than replica {id}; if replica {id} is right, give them its \
-         {flags}; if it is wrong and has no records yet, correct it, empty all data directories \
-         and bootstrap again"
+         {flags}; if it is wrong and has no records yet, correct it, and bootstrap again with \
+         new data directories"
     )))
 }
 

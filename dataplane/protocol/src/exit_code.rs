@@ -21,6 +21,8 @@ pub enum ExitCode {
     Fenced = 83,
     /// The data has a format or feature level that this version does not support.
     Unsupported = 84,
+    /// The Writer was replaced, and the volume may have the only copy of some records.
+    KeptRecords = 85,
 }
 
 impl ExitCode {
@@ -36,6 +38,7 @@ impl ExitCode {
             Self::Fenced,
             Self::Settings,
             Self::Unsupported,
+            Self::KeptRecords,
         ];
         all.into_iter().find(|known| *known as i32 == code)
     }

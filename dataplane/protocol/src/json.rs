@@ -80,6 +80,15 @@ pub struct JsonPush {
     records: Vec<JsonRecord>,
     #[serde(skip_serializing_if = "Option::is_none")]
     omitted: Option<JsonOmitted>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    erased: Option<JsonOffsetRange>,
+}
+
+/// `PushRequest.erased`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct JsonOffsetRange {
+    base_offset: u64,
+    next_offset: u64,
 }
 
 const RECORD_MEMBERS: [&str; 8] = [
@@ -332,6 +341,10 @@ impl TryFrom<&pb::PushRequest> for JsonPush {
             timeout_ms: push.timeout_ms,
             records,
             omitted: push.omitted.map(JsonOmitted::try_from).transpose()?,
+            erased: push.erased.map(|it| JsonOffsetRange {
+                base_offset: it.base_offset,
+                next_offset: it.next_offset,
+            }),
         })
     }
 }
@@ -352,6 +365,7 @@ impl TryFrom<JsonPush> for pb::PushRequest {
             timeout_ms,
             records,
             omitted,
+            erased,
         } = push;
         let batch = |record: JsonRecord| {
             let (offset, time_ms) = record.offset.zip(record.time_ms).ok_or(Error::Push)?;
@@ -370,6 +384,10 @@ impl TryFrom<JsonPush> for pb::PushRequest {
             stream_next_offset,
             timeout_ms,
             omitted: omitted.map(pb::Omitted::from),
+            erased: erased.map(|it| pb::OffsetRange {
+                base_offset: it.base_offset,
+                next_offset: it.next_offset,
+            }),
             cursor,
             positions: positions
                 .into_iter()
@@ -485,13 +503,17 @@ mod tests {
             stream_next_offset: 5,
             timeout_ms: 30_000,
             omitted: None,
+            erased: Some(pb::OffsetRange {
+                base_offset: 1,
+                next_offset: 2,
+            }),
             cursor: "s:a#1/2".to_owned(),
             positions: [("s:a#1/2".to_owned(), at(2).unwrap())].into(),
         };
         let expected = json!({
             "subscription": "s", "stream": "a", "base": "7:1:0", "next": "7:1:2",
             "cursor": "s:a#1/2", "positions": {"s:a#1/2": "7:1:2"}, "stream_next_offset": 5,
-            "timeout_ms": 30_000,
+            "timeout_ms": 30_000, "erased": {"base_offset": 1, "next_offset": 2},
             "records": [
                 {"offset": 0, "time_ms": 99, "next": "7:1:1", "value": "tea ☕\r\n",
                  "headers": [{"name": "h", "value_base64": "/w=="}]},

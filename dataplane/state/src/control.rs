@@ -92,6 +92,7 @@ impl State {
             Command::StartErasurePass(command) => self.start_erasure_pass(command),
             Command::ErasureScanned(command) => self.erasure_scanned(at, command),
             Command::ErasureCompleted(command) => self.erasure_completed(command),
+            Command::DropErasureRules(command) => self.drop_erasure_rules(command),
             Command::SweepAdvanced(command) => {
                 self.swept_after.clone_from(&command.after);
                 Ok(ControlOutcome::ObjectsDeleted)
@@ -554,7 +555,6 @@ impl State {
             epoch,
             incarnation,
             streams: uncertain,
-            fork_index,
         } = command;
         let incarnation = Incarnation::from_bytes(incarnation, &[])
             .ok_or(invalid("the incarnation id is malformed"))?;
@@ -569,7 +569,7 @@ impl State {
             previous_index: at.index.saturating_sub(1),
             index: at.index,
             running_ms: self.running_ms,
-            abandoned_index: fork_index.unwrap_or(at.index),
+            abandoned_index: at.index,
         });
         let ids: Vec<StreamId> = self.streams.iter().map(|stream| stream.id).collect();
         for id in ids {

@@ -44,7 +44,7 @@ impl State {
                 .get(name)
                 .is_some_and(|it| it.owner == update.identity)
         };
-        // The usual move changes no memory estimate, and updating that would visit all producers.
+        // The usual move changes no memory estimate, and updating that would visit all owners.
         if values(update).all(|(name, _)| is_own(name)) {
             store(stream);
         } else {

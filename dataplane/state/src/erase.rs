@@ -14,12 +14,13 @@ use pyramid_protocol::{LogId, Offset, StreamId};
 use super::control::{Result, invalid};
 use super::data::State;
 use super::erasure_rules::ErasureRules;
-use super::erasures::{ErasurePass, Erasures};
+use super::erasures::{Erasures, fingerprint};
 use super::outcome::{ControlOutcome, ControlRefusal};
+use super::producers::IDENTITY_BYTES_MAX;
 use super::stream::Stream;
 
 impl State {
-    /// Returns the streams that have or need an erasure pass, by id. Other streams are not visited.
+    /// Returns the streams that [need the eraser](Stream::needs_eraser), by id. Others are not visited.
     pub fn erasing_streams(&self) -> impl Iterator<Item = &Arc<Stream>> {
         self.streams.erasing()
     }
@@ -28,7 +29,7 @@ impl State {
     #[must_use]
     pub fn scrub_index(&self) -> Option<u64> {
         self.erasing_streams()
-            .filter_map(|it| it.erasures.as_ref()?.pass.as_ref()?.scanned_index)
+            .filter_map(|it| Some(it.erasures.as_ref()?.scanned.first()?.scanned_index))
             .max()
     }
 
@@ -80,6 +81,9 @@ impl State {
         if command.reason.len() > ERASURE_REASON_BYTES_MAX {
             return Err(invalid("the reason of the erasure is too long"));
         }
+        if command.requester.len() > IDENTITY_BYTES_MAX {
+            return Err(invalid("the requester of the erasure is too long"));
+        }
         if command.epoch != self.epoch {
             return Err(invalid("the erasure is from another epoch"));
         }
@@ -88,7 +92,12 @@ impl State {
         }
         let rules = ErasureRules::of(command)
             .ok_or(invalid("the erasure has an invalid key digest or range"))?;
-        if stream.erasures.as_ref().map_or(0, |it| it.pending.len()) >= PENDING_ERASURES_MAX {
+        if stream
+            .erasures
+            .as_deref()
+            .map_or(0, Erasures::pending_count)
+            >= PENDING_ERASURES_MAX
+        {
             return Err(ControlRefusal::TooManyErasures);
         }
         let receipt = ErasureReceipt {
@@ -97,7 +106,11 @@ impl State {
             next_offset: command.next_offset,
             reason: command.reason.clone(),
             requested_time_ms: self.time_ms,
-            completed_time_ms: None,
+            requester: command.requester.clone(),
+            bucket_keeps_versions: command.bucket_keeps_versions,
+            rules_end_min: rules.end_min().min(command.next_offset),
+            fingerprint: fingerprint(command),
+            ..Default::default()
         };
         let running_ms = self.running_ms;
         self.change_erasures(stream.id, |it| {
@@ -108,12 +121,11 @@ impl State {
 
     pub(super) fn start_erasure_pass(&mut self, command: &stored::StartErasurePass) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
-        let idle = stream.erasures.as_ref().filter(|it| it.pass.is_none());
+        let idle = stream.erasures.as_ref().filter(|it| it.scan.is_none());
         let since_ms = idle
             .and_then(|it| it.waiting_since_ms)
             .ok_or(ControlRefusal::IndexChanged)?;
-        let base_offset = stream.index_start().get();
-        self.change_erasures(stream.id, |it| it.start_pass(since_ms, base_offset))?;
+        self.change_erasures(stream.id, |it| it.start_pass(since_ms))?;
         Ok(ControlOutcome::ErasureAdvanced)
     }
 
@@ -123,7 +135,10 @@ impl State {
         command: &stored::ErasureScanned,
     ) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
-        stream.erasure_pass(command.revision)?;
+        let is_current = |it: &Erasures| it.scan.is_some() && it.revision == command.revision;
+        if !stream.erasures.as_deref().is_some_and(is_current) {
+            return Err(ControlRefusal::IndexChanged);
+        }
         let next = command.next_offset;
         if next > stream.shipped.get() {
             return Err(invalid("the scanned records are not shipped"));
@@ -135,15 +150,24 @@ impl State {
 
     pub(super) fn erasure_completed(&mut self, command: &stored::ErasureCompleted) -> Result {
         let stream = self.existing_stream(command.stream_id)?;
-        if stream
-            .erasure_pass(command.revision)?
-            .scanned_index
-            .is_none()
-        {
-            return Err(invalid("the pass has not scanned all of its records"));
+        let oldest = stream.erasures.as_ref().and_then(|it| it.scanned.first());
+        if oldest.is_none_or(|it| it.revision != command.revision) {
+            return Err(ControlRefusal::IndexChanged);
         }
         let time_ms = self.time_ms;
-        self.change_erasures(stream.id, |it| it.complete_pass(time_ms))?;
+        self.change_erasures(stream.id, |it| {
+            it.complete_pass(time_ms, command.bucket_keeps_versions);
+        })?;
+        Ok(ControlOutcome::ErasureAdvanced)
+    }
+
+    pub(super) fn drop_erasure_rules(&mut self, command: &stored::DropErasureRules) -> Result {
+        let stream = self.existing_stream(command.stream_id)?;
+        if !stream.has_obsolete_rules() {
+            return Err(ControlRefusal::IndexChanged);
+        }
+        let gone = stream.restorable_from();
+        self.change_erasures(stream.id, |it| it.drop_obsolete_rules(gone))?;
         Ok(ControlOutcome::ErasureAdvanced)
     }
 
@@ -164,12 +188,7 @@ impl Stream {
     #[must_use]
     pub fn has_hidden_records(&self, offsets: &Range<u64>) -> bool {
         let may_have_erased = self.erasures.as_ref().is_some_and(|it| {
-            it.waiting.overlaps(offsets)
-                || it
-                    .pass
-                    .as_ref()
-                    .is_some_and(|pass| pass.unscanned.overlaps(offsets))
-                || (self.has_loss(offsets) && it.may_select(offsets))
+            it.must_search(offsets) || (self.has_loss(offsets) && it.rules.may_select(offsets))
         });
         offsets.start < self.first.get() || may_have_erased
     }
@@ -183,10 +202,23 @@ impl Stream {
         start.map_or(self.shipped, Offset::new)
     }
 
-    fn erasure_pass(&self, revision: u64) -> Result<&ErasurePass> {
-        let current = self.erasures.as_ref().filter(|it| it.revision == revision);
-        current
-            .and_then(|it| it.pass.as_ref())
-            .ok_or(ControlRefusal::IndexChanged)
+    /// Returns whether an erasure pass runs or is needed, or rules can be dropped.
+    #[must_use]
+    pub fn needs_eraser(&self) -> bool {
+        self.is_erasing() || self.has_obsolete_rules()
+    }
+
+    /// Returns whether an erasure has rules that select only records that are gone for good.
+    #[must_use]
+    pub fn has_obsolete_rules(&self) -> bool {
+        let erasures = self.erasures.as_ref();
+        erasures.is_some_and(|it| it.has_obsolete_rules(self.restorable_from()))
+    }
+
+    /// Returns the offset below which no repair or recovery restores a record. Garbage is deleted only
+    /// after the last snapshot that refers to it.
+    fn restorable_from(&self) -> Offset {
+        let garbage = self.garbage.iter().map(|it| Offset::new(it.base_offset));
+        garbage.fold(self.index_start().min(self.first), Ord::min)
     }
 }

@@ -1,110 +1,120 @@
 //! [`ErasureRules`] select the erased records of one stream, by key and by offset.
+//!
+//! Each rule names its request by the [number](stored::ErasureReceipt::number) of the receipt. A rule
+//! is never changed or merged, and is not added if an older one selects all of its records.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::Range;
-use std::sync::Arc;
 
+use bytes::{BufMut as _, Bytes};
 use pyramid_protocol::erasure::{KEY_DIGEST_LEN, KeyDigest};
-use pyramid_protocol::pb::stored::v1::{self as stored, OffsetRange};
-use pyramid_protocol::{Batch, Offset, batch};
+use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::{Batch, batch};
 
-/// This many leading bits of a digest divide the keys into parts. The first change after a clone
-/// copies only one part.
-const PART_BITS: u32 = 6;
-/// The length of a key's row in an image: its digest and an offset.
-const ROW_LEN: usize = KEY_DIGEST_LEN + size_of::<u64>();
+use super::shared_tree::{ANY_END, Item, SharedTree};
 
-/// A set of offsets, as sorted ranges that do not touch. Cloning is cheap.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OffsetSet(Arc<Vec<Range<u64>>>);
+/// Selects the records of a key below `end`. A key's rules with higher ends are from later requests.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct KeyRule {
+    digest: KeyDigest,
+    end: u64,
+    request: u64,
+}
+
+impl Item for KeyRule {
+    type Key = (KeyDigest, u64);
+
+    fn key(&self) -> Self::Key {
+        (self.digest, self.end)
+    }
+
+    fn end(&self) -> u64 {
+        self.end
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct RangeRule {
+    start: u64,
+    end: u64,
+    request: u64,
+}
+
+impl Item for RangeRule {
+    type Key = (u64, u64);
+
+    fn key(&self) -> Self::Key {
+        (self.start, self.end)
+    }
+
+    fn end(&self) -> u64 {
+        self.end
+    }
+}
+
+/// A set of offsets. Its ranges may overlap, because merging them could visit all of them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct OffsetSet(SharedTree<RangeRule>);
 
 impl OffsetSet {
-    /// Returns the ranges in order.
-    pub fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
-        self.0.iter().cloned()
-    }
-
-    /// Returns the number of offsets.
-    #[must_use]
-    pub fn count(&self) -> u64 {
-        self.ranges().map(|it| it.end - it.start).sum()
-    }
-
     /// Returns the offset after the last one, or 0 if the set is empty.
-    #[must_use]
-    pub fn end(&self) -> u64 {
-        self.0.last().map_or(0, |last| last.end)
+    pub(super) fn end(&self) -> u64 {
+        self.0.end_max()
     }
 
-    /// Returns whether the set has any of these offsets.
-    #[must_use]
-    pub fn overlaps(&self, offsets: &Range<u64>) -> bool {
-        self.within(offsets.clone()).next().is_some()
+    /// Returns `offsets` from the first one that the set has, and at most up to the set's end.
+    pub(super) fn span_within(&self, offsets: &Range<u64>) -> Option<Range<u64>> {
+        let first = self.0.find((0, 0), &above(offsets.start))?;
+        let span = first.start.max(offsets.start)..self.end().min(offsets.end);
+        (!span.is_empty()).then_some(span)
     }
 
-    pub(super) fn within(&self, offsets: Range<u64>) -> impl Iterator<Item = Range<u64>> {
-        let (_, later) = self
-            .0
-            .split_at(self.0.partition_point(|it| it.end <= offsets.start));
-        later
-            .iter()
-            .map(move |it| it.start.max(offsets.start)..it.end.min(offsets.end))
-            .take_while(|it| it.start < it.end)
-    }
-
-    pub(super) fn add(&mut self, other: &Self) {
-        if !other.0.is_empty() {
-            *self = self.ranges().chain(other.ranges()).collect();
+    /// Adds a range unless an existing one covers it. Returns whether it was added.
+    pub(super) fn add(&mut self, Range { start, end }: Range<u64>, request: u64) -> bool {
+        let is_new = !self.covers(&(start..end));
+        if is_new {
+            self.0.insert(RangeRule {
+                start,
+                end,
+                request,
+            });
         }
+        is_new
     }
 
-    pub(super) fn remove_below(&mut self, offset: u64) {
-        *self = self.within(offset..u64::MAX).collect();
+    fn covers(&self, offsets: &Range<u64>) -> bool {
+        let first = self.0.find((0, 0), &(offsets.end..u64::MAX));
+        offsets.is_empty() || first.is_some_and(|it| it.start <= offsets.start)
     }
 
-    pub(super) fn to_image(&self) -> Vec<OffsetRange> {
-        let convert = |it: Range<u64>| OffsetRange {
-            base_offset: it.start,
-            next_offset: it.end,
-        };
-        self.ranges().map(convert).collect()
+    pub(super) fn to_image(&self) -> Bytes {
+        let mut rows = Vec::with_capacity(self.0.len() * 3 * size_of::<u64>());
+        for it in self.0.iter() {
+            rows.put_u64_le(it.start);
+            rows.put_u64_le(it.end);
+            rows.put_u64_le(it.request);
+        }
+        rows.into()
     }
 
-    pub(super) fn from_image(ranges: &[OffsetRange]) -> Self {
-        ranges
-            .iter()
-            .map(|it| it.base_offset..it.next_offset)
-            .collect()
-    }
-}
-
-impl FromIterator<Range<u64>> for OffsetSet {
-    fn from_iter<T: IntoIterator<Item = Range<u64>>>(ranges: T) -> Self {
-        let mut ranges: Vec<_> = ranges.into_iter().filter(|it| it.start < it.end).collect();
-        // The stable sort merges two sorted lists in linear time.
-        ranges.sort_by_key(|it| it.start);
-        ranges.dedup_by(|next, kept| {
-            let touches = next.start <= kept.end;
-            if touches {
-                kept.end = kept.end.max(next.end);
-            }
-            touches
+    /// Leaves out what is malformed.
+    pub(super) fn from_image(mut rows: &[u8]) -> Self {
+        let rules = std::iter::from_fn(|| {
+            Some(RangeRule {
+                start: u64::from_le_bytes(take_bytes(&mut rows)?),
+                end: u64::from_le_bytes(take_bytes(&mut rows)?),
+                request: u64::from_le_bytes(take_bytes(&mut rows)?),
+            })
         });
-        ranges.shrink_to_fit();
-        Self(Arc::new(ranges))
+        Self(rules.filter(|it| it.start < it.end).collect())
     }
 }
-
-/// The digest of a key, and the offset below which its records are erased.
-type KeyRule = (KeyDigest, u64);
 
 /// The union of some erasures of one stream. Cloning is cheap.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ErasureRules {
-    /// Each part is sorted, and none is empty.
-    keys: BTreeMap<u8, Arc<Vec<KeyRule>>>,
-    /// The highest offset in `keys`.
-    keys_end: u64,
+    keys: SharedTree<KeyRule>,
     ranges: OffsetSet,
 }
 
@@ -113,24 +123,34 @@ impl ErasureRules {
     #[must_use]
     pub fn of(command: &stored::Erase) -> Option<Self> {
         let end = command.next_offset;
-        let mut rules = Self::with_ranges(OffsetSet::from_image(&command.ranges));
+        let mut rules = Self::default();
         for digest in &command.key_digests {
-            rules.add_key((KeyDigest::try_from(&digest[..]).ok()?, end));
+            rules.add_key(KeyDigest::try_from(&digest[..]).ok()?, end, 0);
         }
-        let is_valid = |it: &OffsetRange| it.base_offset < it.next_offset && it.next_offset <= end;
-        command.ranges.iter().all(is_valid).then_some(rules)
+        for it in &command.ranges {
+            if it.base_offset >= it.next_offset || it.next_offset > end {
+                return None;
+            }
+            rules.ranges.add(it.base_offset..it.next_offset, 0);
+        }
+        Some(rules)
     }
 
-    /// Adds the rules of `other`, which must be from the same history.
+    /// Adds the rules of `other`, which must be from the same history, without naming a request.
     pub fn add(&mut self, other: &Self) {
-        other.key_rules().for_each(|rule| self.add_key(rule));
-        self.ranges.add(&other.ranges);
+        self.add_request(other, 0, &mut OffsetSet::default());
     }
 
     /// Returns whether a record at these offsets may be selected.
     #[must_use]
     pub fn may_select(&self, offsets: &Range<u64>) -> bool {
-        offsets.start < self.keys_end || self.ranges.overlaps(offsets)
+        offsets.start < self.keys.end_max() || self.ranges.span_within(offsets).is_some()
+    }
+
+    /// Returns whether a rule names the key with this digest.
+    #[must_use]
+    pub fn has_key(&self, digest: &KeyDigest) -> bool {
+        self.key_rule(*digest, 0).is_some()
     }
 
     /// Returns the batch with placeholders for the selected records, or `None` if it has no such
@@ -149,103 +169,215 @@ impl ErasureRules {
         }
         batch.erase(|offset, key| {
             let at = offset.get();
-            self.ranges.overlaps(&(at..at + 1))
-                || (at < self.keys_end && !key.is_empty() && at < self.end_of(&digest(key)))
+            self.ranges.covers(&(at..at + 1)) || self.request_by_key(at, key, &mut digest).is_some()
         })
     }
 
-    /// Returns the part of `offsets` in which records may be selected.
-    pub(super) fn offsets_within(&self, offsets: &Range<u64>) -> OffsetSet {
-        let by_key = offsets.start..offsets.end.min(self.keys_end);
-        self.ranges
-            .within(offsets.clone())
-            .chain(std::iter::once(by_key))
-            .collect()
+    /// Starts a search of the records at `offsets` for those that the stream's first `request_count`
+    /// requests select.
+    #[must_use]
+    pub fn search(&self, offsets: &Range<u64>, request_count: u64) -> ErasureSearch {
+        let later = self.ranges.0.ending_in(above(offsets.start));
+        let mut ahead: Vec<_> = later
+            .take_while(|it| it.start < offsets.end)
+            .copied()
+            .collect();
+        ahead.reverse();
+        ErasureSearch {
+            rules: self.clone(),
+            request_count,
+            ahead,
+            reached: BinaryHeap::new(),
+            counts: BTreeMap::new(),
+        }
     }
 
-    /// Returns the rules for the records below `end`, without those that `known` has too.
-    pub(super) fn missing_from(&self, known: &Self, end: Offset) -> Self {
-        let is_new = |it: &Range<u64>| known.ranges.within(it.clone()).next().as_ref() != Some(it);
-        let mut missing =
-            Self::with_ranges(self.ranges.within(0..end.get()).filter(is_new).collect());
-        self.key_rules()
-            .map(|(digest, own)| (digest, own.min(end.get())))
-            .filter(|(digest, end)| known.end_of(digest) < *end)
-            .for_each(|rule| missing.add_key(rule));
+    /// Adds `rules` for the newest request, and the offsets that must be searched for them to `waiting`.
+    pub(super) fn add_request(&mut self, rules: &Self, request: u64, waiting: &mut OffsetSet) {
+        for it in rules.keys.iter() {
+            self.add_key(it.digest, it.end, request);
+        }
+        waiting.add(0..rules.keys.end_max(), 0);
+        for it in rules.ranges.0.iter() {
+            if self.ranges.add(it.start..it.end, request) {
+                waiting.add(it.start..it.end, 0);
+            }
+        }
+    }
+
+    /// Returns a part of `offsets` outside of which no record is selected.
+    pub(super) fn span_within(&self, offsets: &Range<u64>) -> Option<Range<u64>> {
+        if offsets.start < self.keys.end_max() {
+            Some(offsets.start..offsets.end.min(self.keys.end_max().max(self.ranges.end())))
+        } else {
+            self.ranges.span_within(offsets)
+        }
+    }
+
+    /// Returns the rules that reach beyond `offsets.start`, for the records below `offsets.end`,
+    /// without those that `known` covers.
+    pub(super) fn missing_from(&self, known: &Self, offsets: &Range<u64>) -> Self {
+        let mut missing = Self::default();
+        for it in self.keys.iter() {
+            let end = it.end.min(offsets.end);
+            if end > offsets.start && known.key_rule(it.digest, end).is_none() {
+                missing.add_key(it.digest, end, 0);
+            }
+        }
+        for it in self.ranges.0.iter() {
+            let range = it.start..it.end.min(offsets.end);
+            if range.end > offsets.start && !known.ranges.covers(&range) {
+                missing.ranges.add(range, 0);
+            }
+        }
         missing
     }
 
-    /// Forgets the rules that select nothing from `offset` on.
-    pub(super) fn remove_below(&mut self, offset: u64) {
-        self.ranges.remove_below(offset);
-        self.keys.retain(|_, part| {
-            if part.iter().any(|(_, end)| *end <= offset) {
-                let kept = part.iter().copied().filter(|(_, end)| *end > offset);
-                *part = Arc::new(kept.collect());
-            }
-            !part.is_empty()
-        });
-        if self.keys.is_empty() {
-            self.keys_end = 0;
-        }
+    /// Removes up to `count_max` rules whose ends are below `limit`. Returns the highest of those ends.
+    pub(super) fn remove_ending_below(&mut self, limit: u64, count_max: usize) -> u64 {
+        let keys = self.keys.ending_in(0..limit).take(count_max);
+        let keys: Vec<_> = keys.map(Item::key).collect();
+        let ranges = self.ranges.0.ending_in(0..limit);
+        let ranges: Vec<_> = ranges.take(count_max - keys.len()).map(Item::key).collect();
+        keys.iter().for_each(|key| self.keys.remove(*key));
+        ranges.iter().for_each(|key| self.ranges.0.remove(*key));
+        let ends = keys.iter().map(|it| it.1);
+        ends.chain(ranges.iter().map(|it| it.1)).max().unwrap_or(0)
+    }
+
+    /// Returns the lowest end of a rule, or `u64::MAX` if there is none.
+    pub(super) fn end_min(&self) -> u64 {
+        self.keys.end_min().min(self.ranges.0.end_min())
     }
 
     /// Returns the number of keys and ranges.
     pub(super) fn count(&self) -> usize {
-        self.keys.values().map(|part| part.len()).sum::<usize>() + self.ranges.0.len()
+        self.keys.len() + self.ranges.0.len()
     }
 
-    pub(super) fn to_image(&self) -> stored::ErasureRules {
-        let rows = self
-            .key_rules()
-            .flat_map(|(digest, end)| digest.into_iter().chain(end.to_le_bytes()));
-        stored::ErasureRules {
-            keys: rows.collect(),
-            ranges: self.ranges.to_image(),
+    /// Returns the rows of the keys and of the ranges.
+    pub(super) fn to_image(&self) -> (Bytes, Bytes) {
+        let row_len = KEY_DIGEST_LEN + 2 * size_of::<u64>();
+        let mut rows = Vec::with_capacity(self.keys.len() * row_len);
+        for it in self.keys.iter() {
+            rows.put_slice(&it.digest);
+            rows.put_u64_le(it.end);
+            rows.put_u64_le(it.request);
         }
+        (rows.into(), self.ranges.to_image())
     }
 
-    pub(super) fn from_image(image: &stored::ErasureRules) -> Option<Self> {
-        let mut rules = Self::with_ranges(OffsetSet::from_image(&image.ranges));
-        for row in image.keys.chunks(ROW_LEN) {
-            let (digest, end) = row.split_first_chunk::<KEY_DIGEST_LEN>()?;
-            rules.add_key((*digest, u64::from_le_bytes(end.try_into().ok()?)));
-        }
-        Some(rules)
-    }
-
-    fn with_ranges(ranges: OffsetSet) -> Self {
+    /// Leaves out what is malformed.
+    pub(super) fn from_image(mut keys: &[u8], ranges: &[u8]) -> Self {
+        let rules = std::iter::from_fn(|| {
+            Some(KeyRule {
+                digest: take_bytes(&mut keys)?,
+                end: u64::from_le_bytes(take_bytes(&mut keys)?),
+                request: u64::from_le_bytes(take_bytes(&mut keys)?),
+            })
+        });
         Self {
-            ranges,
-            ..Self::default()
+            keys: rules.collect(),
+            ranges: OffsetSet::from_image(ranges),
         }
     }
 
-    fn key_rules(&self) -> impl Iterator<Item = KeyRule> {
-        self.keys.values().flat_map(|part| part.iter().copied())
+    /// Returns the oldest rule that selects all records of a key below `end`.
+    fn key_rule(&self, digest: KeyDigest, end: u64) -> Option<&KeyRule> {
+        let rule = self.keys.find((digest, end), &ANY_END);
+        rule.filter(|it| it.digest == digest)
     }
 
-    /// Returns the offset below which the records of a key are erased.
-    pub(super) fn end_of(&self, digest: &KeyDigest) -> u64 {
-        let rule = self
-            .keys
-            .get(&part_of(digest))
-            .and_then(|part| part.get(part.binary_search_by_key(digest, |it| it.0).ok()?));
-        rule.map_or(0, |(_, end)| *end)
+    /// Returns the oldest request that selects a record by its key.
+    fn request_by_key(
+        &self,
+        offset: u64,
+        key: &[u8],
+        digest: impl FnOnce(&[u8]) -> KeyDigest,
+    ) -> Option<u64> {
+        if offset >= self.keys.end_max() || key.is_empty() {
+            return None;
+        }
+        self.key_rule(digest(key), offset + 1).map(|it| it.request)
     }
 
-    fn add_key(&mut self, (digest, end): KeyRule) {
-        self.keys_end = self.keys_end.max(end);
-        let part = Arc::make_mut(self.keys.entry(part_of(&digest)).or_default());
-        let at = part.partition_point(|it| it.0 < digest);
-        match part.get_mut(at).filter(|it| it.0 == digest) {
-            Some((_, known)) => *known = end.max(*known),
-            None => part.insert(at, (digest, end)),
+    fn add_key(&mut self, digest: KeyDigest, end: u64, request: u64) {
+        if end > 0 && self.key_rule(digest, end).is_none() {
+            self.keys.insert(KeyRule {
+                digest,
+                end,
+                request,
+            });
         }
     }
 }
 
-/// The parts are in the order of their digests.
-fn part_of(digest: &KeyDigest) -> u8 {
-    digest[0] >> (u8::BITS - PART_BITS)
+/// Erases the records of one chunk, and counts each for the oldest request that selects it.
+pub struct ErasureSearch {
+    rules: ErasureRules,
+    request_count: u64,
+    /// The ranges that start after the last record, the nearest one last.
+    ahead: Vec<RangeRule>,
+    /// The request and the end of the other ranges, the oldest one first.
+    reached: BinaryHeap<Reverse<(u64, u64)>>,
+    counts: BTreeMap<u64, u64>,
+}
+
+impl ErasureSearch {
+    /// Works like [`ErasureRules::erase`]. The batches must be passed in offset order.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the batch is damaged.
+    pub fn erase(
+        &mut self,
+        batch: &Batch,
+        mut digest: impl FnMut(&[u8]) -> KeyDigest,
+    ) -> Result<Option<Batch>, batch::Error> {
+        let offsets = batch.base_offset.get()..batch.next_offset().get();
+        if !self.rules.may_select(&offsets) {
+            return Ok(None);
+        }
+        batch.erase(|offset, key| {
+            let by_key = self.rules.request_by_key(offset.get(), key, &mut digest);
+            let requests = by_key
+                .into_iter()
+                .chain(self.request_by_range(offset.get()));
+            let oldest = requests.min().filter(|it| *it <= self.request_count);
+            if let Some(request) = oldest {
+                *self.counts.entry(request).or_default() += 1;
+            }
+            oldest.is_some()
+        })
+    }
+
+    /// Returns the number of erased records by the number of their request.
+    #[must_use]
+    pub fn into_counts(self) -> BTreeMap<u64, u64> {
+        self.counts
+    }
+
+    fn request_by_range(&mut self, offset: u64) -> Option<u64> {
+        while let Some(range) = self.ahead.pop_if(|it| it.start <= offset) {
+            self.reached.push(Reverse((range.request, range.end)));
+        }
+        loop {
+            let Reverse((request, end)) = *self.reached.peek()?;
+            if offset < end {
+                return Some(request);
+            }
+            self.reached.pop();
+        }
+    }
+}
+
+/// Returns the ends of the rules that reach beyond `offset`.
+fn above(offset: u64) -> Range<u64> {
+    offset.saturating_add(1)..u64::MAX
+}
+
+fn take_bytes<const LEN: usize>(rows: &mut &[u8]) -> Option<[u8; LEN]> {
+    let (first, rest) = rows.split_first_chunk::<LEN>()?;
+    *rows = rest;
+    Some(*first)
 }

@@ -3,6 +3,7 @@
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
+use pyramid_protocol::StreamId;
 use pyramid_protocol::limits::TEMPORARY_PRODUCER_IDLE_MS;
 use pyramid_protocol::pb::stored::v1::{ProducerRef, RemoveProducers};
 
@@ -66,19 +67,23 @@ impl State {
     pub(super) fn remove_producers(&mut self, command: &RemoveProducers) -> ControlOutcome {
         let running_ms = self.running_ms;
         let mut count = 0;
-        for &ProducerRef { stream_id, id } in &command.producers {
-            let Ok(stream) = self.existing_stream(stream_id) else {
+        // Each resize visits all owners of the stream's producers, so there is one for each stream.
+        let by_stream = command
+            .producers
+            .chunk_by(|a, b| a.stream_id == b.stream_id);
+        for named in by_stream {
+            let Some(stream_id) = named.first().and_then(|it| StreamId::new(it.stream_id)) else {
                 continue;
             };
-            let Some(producer) = stream.producers.by_id(id) else {
-                continue;
-            };
-            if !command.only_idle || producer.idle_from_ms() <= running_ms {
-                let stream_id = stream.id;
-                self.streams
-                    .resize(stream_id, |it| Arc::make_mut(&mut it.producers).remove(id));
-                count += 1;
-            }
+            let is_due = |it: &Producer| !command.only_idle || it.idle_from_ms() <= running_ms;
+            self.streams.resize(stream_id, |stream| {
+                for &ProducerRef { id, .. } in named {
+                    if stream.producers.by_id(id).is_some_and(is_due) {
+                        Arc::make_mut(&mut stream.producers).remove(id);
+                        count += 1;
+                    }
+                }
+            });
         }
         ControlOutcome::ProducersRemoved { count }
     }

@@ -92,7 +92,6 @@ impl TestLog {
             epoch,
             incarnation: vec![1; 16].into(),
             streams: Vec::new(),
-            fork_index: None,
         });
         assert_eq!(self.command(start), ControlOutcome::EpochStarted);
     }

@@ -86,6 +86,7 @@ impl State {
             drops(&old.appenders, &new.appenders)
                 || drops(&old.readers, &new.readers)
                 || drops(&old.managers, &new.managers)
+                || drops(&old.erasers, &new.erasers)
         } else if let Command::PutSubscription(put) = command
             && let Some(new) = &put.subscription
             && let Some(old) = self.subscription(&new.name)
@@ -141,6 +142,7 @@ impl State {
         {
             usize::from(stream.erasures.is_none()) * ERASURES_BYTES
                 + RECEIPT_BYTES
+                + erase.requester.len()
                 + (erase.key_digests.len() + erase.ranges.len()) * ERASURE_RULE_BYTES
         } else if let Some((_, put)) = self.new_cursor(command) {
             cursor_bytes(&put.name)

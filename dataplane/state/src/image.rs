@@ -678,11 +678,9 @@ fn producers(
     check(tombstones.len() <= PRODUCER_TOMBSTONES_MAX, || {
         "too many tombstones".into()
     })?;
-    let mut producers = Producers {
-        tombstones: tombstones.into(),
-        has_forgotten,
-        ..Producers::default()
-    };
+    let mut producers = Producers::default();
+    producers.tombstones = tombstones.into();
+    producers.has_forgotten = has_forgotten;
     let mut names = BTreeSet::new();
     for image in images {
         let id = image.id;
@@ -694,7 +692,7 @@ fn producers(
             names.insert((producer.identity.clone(), producer.name.clone())),
             || format!("producer {id} has the same name as another producer"),
         )?;
-        producers.by_id.insert(id, Arc::new(producer));
+        producers.insert(id, producer);
     }
     Ok(producers)
 }

@@ -162,6 +162,11 @@ impl State {
             {
                 Arc::make_mut(erasures).scan_again(&offsets, running_ms);
             }
+            if !command.erased.is_empty()
+                && let Some(erasures) = &mut stream.erasures
+            {
+                Arc::make_mut(erasures).count(&command.erased);
+            }
             stream.chunks.replace(offsets.clone(), &command.chunks);
             if let Some(replaced) = stream.pages.replace(offsets, pages) {
                 // A page is named after its last offset.
@@ -187,11 +192,12 @@ impl State {
         };
         if let Some(position) = stream.garbage.iter().position(is_meant) {
             let id = stream.id;
-            let garbage = &mut self.existing_stream_mut(id)?.garbage;
-            if let Some(range) = garbage.get_mut(position) {
-                range.base_offset = command.next_offset;
-            }
-            garbage.retain(|it| it.base_offset < it.next_offset);
+            self.resize(id, |stream| {
+                if let Some(range) = stream.garbage.get_mut(position) {
+                    range.base_offset = command.next_offset;
+                }
+                stream.garbage.retain(|it| it.base_offset < it.next_offset);
+            })?;
             *change = Some(StateChange::ObjectsDeleted { stream_id: id });
         }
         Ok(ControlOutcome::ObjectsDeleted)

@@ -45,6 +45,7 @@ mod outcome;
 pub mod outcome_journal;
 mod positions;
 mod producers;
+mod shared_tree;
 mod size;
 mod skips;
 mod stream;
@@ -69,8 +70,8 @@ pub use self::data::{
     CLUSTER_ID_LEN, INCARNATION_LEN, Incarnation, State, first_node_id, generation,
 };
 use self::entry::{Entry, Op, Stamp};
-pub use self::erasure_rules::{ErasureRules, OffsetSet};
-pub use self::erasures::{ErasurePass, Erasures};
+pub use self::erasure_rules::{ErasureRules, ErasureSearch};
+pub use self::erasures::{ErasureScan, Erasures};
 pub use self::eviction::IdleProducers;
 pub use self::extents::{Extent, Extents};
 pub use self::image::ImageError;

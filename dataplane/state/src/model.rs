@@ -707,6 +707,7 @@ impl StateModel {
             Command::Erase(_)
             | Command::StartErasurePass(_)
             | Command::ErasureScanned(_)
+            | Command::DropErasureRules(_)
             | Command::ErasureCompleted(_) => unreachable!("the tests of erasure cover these"),
             Command::LossesChecked(_) | Command::AcceptLoss(_) => {
                 unreachable!("the tests of losses cover these")

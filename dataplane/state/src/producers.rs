@@ -28,6 +28,7 @@ use sha2::{Digest, Sha256};
 
 use super::outcome::{AppendRefusal, ControlRefusal, ProducerInstance};
 use super::size::{TOMBSTONE_BYTES, producer_bytes};
+use super::tenant::Ledger;
 use crate::entry::{self, Op};
 
 /// The maximum length of a producer identity in bytes, which is that of a SPIFFE URI.
@@ -73,7 +74,9 @@ fn split_generation(name: &str) -> Option<(&str, u64)> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
     /// Each producer is copy-on-write, so an append copies at most one of them.
-    pub(super) by_id: BTreeMap<u64, Arc<Producer>>,
+    by_id: BTreeMap<u64, Arc<Producer>>,
+    /// The estimated memory of the producers, by identity.
+    owners: Arc<Ledger<String>>,
     /// The [`tombstone`] of each recently removed name, oldest first.
     pub(super) tombstones: VecDeque<u64>,
     pub(super) has_forgotten: bool,
@@ -156,8 +159,26 @@ impl Producers {
 
     /// Returns the estimated memory of the producers and tombstones, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        let producers = self.by_id.values().map(|it| producer_bytes(&it.name));
-        producers.sum::<usize>() + self.tombstones.len() * TOMBSTONE_BYTES
+        self.owners.total() + self.tombstones.len() * TOMBSTONE_BYTES
+    }
+
+    /// Returns the estimated memory of the producers by identity, in bytes.
+    pub(super) fn owners(&self) -> &Ledger<String> {
+        &self.owners
+    }
+
+    /// Adds a producer, or replaces the one with this id.
+    pub(super) fn insert(&mut self, id: u64, producer: Producer) {
+        self.take(id);
+        Arc::make_mut(&mut self.owners).add(&producer.identity, producer_bytes(&producer.name));
+        self.by_id.insert(id, Arc::new(producer));
+    }
+
+    /// Removes a producer without a tombstone.
+    fn take(&mut self, id: u64) -> Option<Arc<Producer>> {
+        let producer = self.by_id.remove(&id)?;
+        Arc::make_mut(&mut self.owners).remove(&producer.identity, producer_bytes(&producer.name));
+        Some(producer)
     }
 
     /// Returns whether this name is among the recently removed ones.
@@ -288,8 +309,8 @@ impl Producers {
                 written_crc32c,
                 ..
             } = producer;
-            self.by_id.remove(&old_id);
-            self.by_id.insert(id, Arc::new(producer));
+            self.take(old_id);
+            self.insert(id, producer);
             return Ok(ProducerInstance {
                 id,
                 instance,
@@ -330,7 +351,7 @@ impl Producers {
             last_used_ms: running_ms,
             batches: VecDeque::new(),
         };
-        self.by_id.insert(request.new_id, Arc::new(producer));
+        self.insert(request.new_id, producer);
         Ok(ProducerInstance {
             id: request.new_id,
             instance: FIRST_INSTANCE,
@@ -375,7 +396,7 @@ impl Producers {
 
     /// Replaces a producer with a tombstone, or with nothing if it is temporary.
     pub(super) fn remove(&mut self, id: u64) {
-        let Some(producer) = self.by_id.remove(&id) else {
+        let Some(producer) = self.take(id) else {
             return;
         };
         if is_temporary(&producer.name) {

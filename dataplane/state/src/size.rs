@@ -32,9 +32,10 @@ pub(super) const SAFE_OFFSET_BYTES: usize = 32;
 pub(super) const LOSS_BYTES: usize = 48;
 /// The memory of a stream's erasures without their lists.
 pub(super) const ERASURES_BYTES: usize = 1_000;
-/// The memory of the receipt of an erasure, with the longest reason.
-pub(super) const RECEIPT_BYTES: usize = 128 + ERASURE_REASON_BYTES_MAX;
-/// The memory of an erased key or range, with the spare capacity of its lists.
+/// The memory of the receipt of an erasure with the longest reason, without its requester.
+pub(super) const RECEIPT_BYTES: usize = 256 + ERASURE_REASON_BYTES_MAX;
+/// The memory of an erased key or range, with its part of the tree. A range is in two trees
+/// until it is scanned.
 pub(super) const ERASURE_RULE_BYTES: usize = 64;
 
 /// The memory of a subscription without its lists.
@@ -105,6 +106,7 @@ pub(super) fn permissions_bytes(permissions: &StreamPermissions) -> usize {
     list_bytes(&permissions.appenders)
         + list_bytes(&permissions.readers)
         + list_bytes(&permissions.managers)
+        + list_bytes(&permissions.erasers)
 }
 
 fn list_bytes(list: &[String]) -> usize {

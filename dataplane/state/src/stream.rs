@@ -17,7 +17,7 @@ use super::erasures::Erasures;
 use super::extents::Extents;
 use super::id_ranges::IdRanges;
 use super::producers::Producers;
-use super::size::{LOSS_BYTES, SAFE_OFFSET_BYTES, STREAM_BYTES, permissions_bytes, producer_bytes};
+use super::size::{LOSS_BYTES, SAFE_OFFSET_BYTES, STREAM_BYTES, permissions_bytes};
 use super::tenant::{Ledger, Tenant};
 
 /// The length in bytes of a 32-byte key after AES-256 key wrap.
@@ -128,12 +128,8 @@ impl Stream {
     /// Divides the memory among its owners. A producer belongs to the tenant that created it, a
     /// cursor to that of its owner, and the rest to the stream's namespace.
     fn tenant_bytes(&self) -> Ledger {
-        let mut identities = Ledger::<&str>::default();
-        for (_, producer) in self.producers.iter() {
-            identities.add(&producer.identity.as_str(), producer_bytes(&producer.name));
-        }
         let mut tenants = Ledger::default();
-        for (identity, bytes) in identities.iter() {
+        for (identity, bytes) in self.producers.owners().iter() {
             tenants.add(&Tenant::of_producer(identity), bytes);
         }
         for (owner, bytes) in self.cursors.owners().iter() {
@@ -249,7 +245,7 @@ pub(super) struct StreamShards {
     /// The owners of `size.memory_bytes`.
     tenants: Arc<Ledger>,
     deleted: Arc<IdRanges>,
-    /// The streams that have or need an erasure pass.
+    /// The streams that need the eraser.
     erasing: Arc<BTreeSet<StreamId>>,
 }
 
@@ -309,8 +305,8 @@ impl StreamShards {
     }
 
     /// Returns the stream for modification. It is copied first if a clone or a reader shares it.
-    /// Changes to its key, permissions, seals, chunks, losses, erasures, number of producers or
-    /// owners of cursors must use [`StreamShards::resize`].
+    /// Changes to its key, permissions, seals, chunks, garbage, losses, erasures, number of producers
+    /// or owners of cursors must use [`StreamShards::resize`].
     pub(super) fn stream_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.shard_mut(id).streams.get_mut(&id).map(Arc::make_mut)
     }
@@ -327,7 +323,7 @@ impl StreamShards {
         let result = change(stream);
         let after = stream.size();
         let is_pending = !stream.open_seals.is_empty();
-        let is_erasing = stream.is_erasing();
+        let is_erasing = stream.needs_eraser();
         let tenants_after = stream.tenant_bytes();
         self.size.update(before, after);
         self.update_tenants(&tenants_before, &tenants_after);
@@ -400,7 +396,7 @@ impl StreamShards {
         self.update_tenants(&Ledger::default(), &stream.tenant_bytes());
         self.names_mut(&name).insert(name, id);
         self.set_pending(id, !stream.open_seals.is_empty());
-        self.set_erasing(id, stream.is_erasing());
+        self.set_erasing(id, stream.needs_eraser());
         self.shard_mut(id).streams.insert(id, Arc::new(stream));
     }
 

@@ -4,6 +4,7 @@
 //! <prefix>/<cluster id>/a/<epoch>-<first>-<last>-<term>-<r>.pya      archive of the log
 //! <prefix>/<cluster id>/c/<hh>/<stream id>/<base>-<intent>-<r>.pyc   chunk
 //! <prefix>/<cluster id>/c/<hh>/<stream id>/<last>-<intent>-<r>.pyi   index page
+//! <prefix>/<cluster id>/h/<epoch>-<node>-<voters>-<end>-<records>    hand-in receipt
 //! <prefix>/<cluster id>/k/<stream id>-<r>.pyk                        stream key and name
 //! <prefix>/<cluster id>/o/<epoch>.json                               owner file
 //! <prefix>/<cluster id>/s/<epoch>-<index>-<term>-<r>.pys             snapshot
@@ -86,6 +87,20 @@ pub struct ArchiveName {
     pub term: u64,
     /// A random number that is unique to the upload attempt.
     pub r: u64,
+}
+
+/// The fields of the object key with which a replica of a replaced Writer records that the object
+/// store has all its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HandInReceipt {
+    pub epoch: u64,
+    pub node_id: u64,
+    /// The number of voters at the end of the replica's log.
+    pub voter_count: u64,
+    /// The index after the last entry of that log.
+    pub log_end: u64,
+    /// The number of its records that the new Writer lacks.
+    pub record_count: u64,
 }
 
 impl ObjectNames {
@@ -351,6 +366,42 @@ impl ObjectNames {
             r: u64::from_str_radix(parts.next()?, 16).ok()?,
         };
         ((name.first..u64::MAX).contains(&name.last) && self.archive(&name) == *key).then_some(name)
+    }
+
+    /// Returns the key of a hand-in receipt.
+    #[must_use]
+    pub fn receipt(&self, receipt: &HandInReceipt) -> ObjectKey {
+        let HandInReceipt {
+            epoch,
+            node_id,
+            voter_count,
+            log_end,
+            record_count,
+        } = receipt;
+        self.key(&format!(
+            "h/{epoch:016}-{node_id}-{voter_count}-{log_end}-{record_count}"
+        ))
+    }
+
+    /// Returns the common prefix of all hand-in receipts.
+    #[must_use]
+    pub fn receipts_prefix(&self) -> String {
+        format!("{}/h/", self.root)
+    }
+
+    /// Parses the key of a hand-in receipt. Returns `None` for any other key.
+    #[must_use]
+    pub fn parse_receipt(&self, key: &ObjectKey) -> Option<HandInReceipt> {
+        let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/h/")?;
+        let mut parts = name.splitn(5, '-');
+        let receipt = HandInReceipt {
+            epoch: parts.next()?.parse().ok()?,
+            node_id: parts.next()?.parse().ok()?,
+            voter_count: parts.next()?.parse().ok()?,
+            log_end: parts.next()?.parse().ok()?,
+            record_count: parts.next()?.parse().ok()?,
+        };
+        (self.receipt(&receipt) == *key).then_some(receipt)
     }
 
     /// Returns the common prefix of all objects of the cluster.

@@ -56,7 +56,7 @@ pub enum OpenError {
     /// untouched.
     #[error(
         "acknowledged data is damaged at byte {at_lsn} of the log: {what}; the files were left \
-         untouched; if the Writer has other replicas, empty this directory and run `pyramid \
+         untouched; if the Writer has other replicas, move this directory away and run `pyramid \
          replica replace`; otherwise restore \
          the volume, or run `pyramid recover` with a new data directory"
     )]

@@ -314,7 +314,7 @@ pub struct DeletionArgs {
         value_parser = duration::within(URL_LIFETIMES))]
     pub chunk_url_lifetime: Duration,
 
-    /// How far back a recovery can end, and how far a copy of the bucket may lag (1s to 30d). A
+    /// How far back an export can read, and how far a copy of the bucket may lag (1s to 30d). A
     /// deleted stream or an old key leaves the object store after one to three such windows.
     #[arg(long, env = "PYRAMID_RECOVERY_WINDOW", default_value = "1h", value_name = "DURATION",
         value_parser = duration::within(RECOVERY_WINDOWS))]
@@ -338,8 +338,8 @@ pub struct ClaimArgs {
     #[arg(long, env = "PYRAMID_RESTORE_OWNER_FILE")]
     pub restore_owner_file: bool,
     /// Serve the records of this volume and nothing else, even if the replica is fenced or has no
-    /// majority. It contacts no other replica and changes no object, unless you run `pyramid replica
-    /// continue-from`. The last records may never have been acknowledged.
+    /// majority. It contacts no other replica and changes no object. The last records may never have
+    /// been acknowledged.
     #[arg(long, env = "PYRAMID_READ_ONLY", conflicts_with = "restore_owner_file")]
     pub read_only: bool,
 }

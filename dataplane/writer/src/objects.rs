@@ -1,7 +1,7 @@
 //! Manages everything that is stored outside the log: chunks, index pages, keys, checkpoints,
 //! snapshots and the archive.
 //!
-//! Each module depends only on those above it. The first six are what the tasks work with:
+//! Each module depends only on those above it. The first seven are what the tasks work with:
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -9,6 +9,7 @@
 //! | [`store`] | access to the object store: KEKs, index pages, timeouts and retries |
 //! | [`archive`] | the content of the archive, and the recovery window |
 //! | [`owners`] | the histories that the bucket holds |
+//! | [`receipts`] | which replicas of replaced Writers have handed in their records |
 //! | [`ownership`] | the proof that this Writer may write and delete objects |
 //! | [`context`] | the state that the tasks share |
 //!
@@ -35,5 +36,6 @@ pub(crate) mod keys;
 pub(crate) mod leader;
 pub(crate) mod owners;
 pub mod ownership;
+pub(crate) mod receipts;
 pub mod settings;
 pub mod store;

@@ -46,8 +46,10 @@ pub enum Permission {
     Append,
     /// Allows reading records, also for a subscription, and conditions on their keys.
     Read,
-    /// Allows trimming, erasing and sealing.
+    /// Allows trimming and sealing, and changing producers and cursors.
     Manage,
+    /// Allows erasing, and listing the receipts. It is separate, because only an erasure has no undo.
+    Erase,
 }
 
 /// The result of a permission check.
@@ -61,7 +63,12 @@ pub enum AccessDecision {
     Hidden,
 }
 
-const PERMISSIONS: [Permission; 3] = [Permission::Append, Permission::Read, Permission::Manage];
+const PERMISSIONS: [Permission; 4] = [
+    Permission::Append,
+    Permission::Read,
+    Permission::Manage,
+    Permission::Erase,
+];
 
 impl Caller {
     /// Returns the caller of a request.
@@ -193,6 +200,7 @@ impl Caller {
             Permission::Append => is_in(&stream.permissions.appenders),
             Permission::Read => is_in(&stream.permissions.readers),
             Permission::Manage => is_in(&stream.permissions.managers),
+            Permission::Erase => is_in(&stream.permissions.erasers),
         }
     }
 
@@ -289,6 +297,7 @@ impl fmt::Display for Permission {
             Self::Append => "append",
             Self::Read => "read",
             Self::Manage => "manage",
+            Self::Erase => "erase",
         })
     }
 }
@@ -387,6 +396,7 @@ mod tests {
             appenders: list(),
             readers: list(),
             managers: list(),
+            erasers: list(),
         }
     }
 
@@ -473,8 +483,8 @@ mod tests {
         }
     }
 
-    /// Returns the caller's append, read and manage access to a stream.
-    fn access(caller: &Caller, state: &State, stream: &str) -> [AccessDecision; 3] {
+    /// Returns the caller's append, read, manage and erase access to a stream.
+    fn access(caller: &Caller, state: &State, stream: &str) -> [AccessDecision; 4] {
         let stream = state.stream_by_name(&stream.parse().unwrap()).unwrap();
         PERMISSIONS.map(|permission| caller.access(permission, stream))
     }
@@ -493,6 +503,7 @@ mod tests {
             appenders: if appends { list() } else { vec![] },
             readers: if reads { list() } else { vec![] },
             managers: if manages { list() } else { vec![] },
+            erasers: vec![],
         };
         let with = |permissions| {
             access(
@@ -501,24 +512,28 @@ mod tests {
                 "a",
             )
         };
-        assert_eq!(with(permissions(false, false, false)), [Hidden; 3]);
+        assert_eq!(with(permissions(false, false, false)), [Hidden; 4]);
         assert_eq!(
             with(permissions(true, false, false)),
-            [Allowed, Denied, Denied]
+            [Allowed, Denied, Denied, Denied]
         );
         assert_eq!(
             with(permissions(false, true, false)),
-            [Denied, Allowed, Denied]
+            [Denied, Allowed, Denied, Denied]
         );
         assert_eq!(
             with(permissions(false, false, true)),
-            [Denied, Denied, Allowed]
+            [Denied, Denied, Allowed, Denied]
         );
-        assert_eq!(with(permissions(true, true, true)), [Allowed; 3]);
+        let only_erasers = StreamPermissions {
+            erasers: list(),
+            ..Default::default()
+        };
+        assert_eq!(with(only_erasers), [Denied, Denied, Denied, Allowed]);
         let all = state(permissions(true, true, true), vec![]);
         assert_eq!(
             access(&authenticated(WEB_IDENTITY), &all, "b"),
-            [Hidden; 3],
+            [Hidden; 4],
             "another stream"
         );
         for other in [
@@ -528,7 +543,7 @@ mod tests {
         ] {
             assert_eq!(
                 access(&authenticated(other), &all, "a"),
-                [Hidden; 3],
+                [Hidden; 4],
                 "{other}"
             );
         }
@@ -538,7 +553,7 @@ mod tests {
                 &state(permissions(false, false, false), vec![]),
                 "a"
             ),
-            [Allowed; 3]
+            [Allowed; 4]
         );
     }
 
@@ -554,11 +569,11 @@ mod tests {
         let state = state(StreamPermissions::default(), subscriptions);
         assert_eq!(
             access(&authenticated(WEB_IDENTITY), &state, "a"),
-            [Hidden; 3]
+            [Hidden; 4]
         );
         assert_eq!(
             access(&authenticated(WEB_IDENTITY), &state, "b"),
-            [Hidden; 3]
+            [Hidden; 4]
         );
         let attaches =
             |caller: &Caller, name: &str| caller.can_attach(state.subscription(name).unwrap());
@@ -596,12 +611,12 @@ mod tests {
         for inside in [WEB_IDENTITY, "spiffe://td/ns/a/sa/other"] {
             assert_eq!(
                 access(&authenticated(inside), &state, "a"),
-                [Allowed, Allowed, Denied],
+                [Allowed, Allowed, Denied, Denied],
                 "{inside}"
             );
             assert_eq!(
                 access(&authenticated(inside), &state, "b"),
-                [Hidden; 3],
+                [Hidden; 4],
                 "{inside}"
             );
             assert!(can_attach(inside), "{inside}");
@@ -615,12 +630,12 @@ mod tests {
         ] {
             assert_eq!(
                 access(&authenticated(outside), &state, "a"),
-                [Hidden; 3],
+                [Hidden; 4],
                 "{outside}"
             );
             assert_eq!(
                 access(&authenticated(outside), &state, "b"),
-                [Hidden; 3],
+                [Hidden; 4],
                 "{outside}"
             );
             assert!(!can_attach(outside), "{outside}");
@@ -636,7 +651,7 @@ mod tests {
         );
         assert_eq!(
             access(&authenticated(WEB_IDENTITY), &state, "a"),
-            [AccessDecision::Allowed; 3]
+            [AccessDecision::Allowed; 4]
         );
         let number = state.last_number(1) + 1;
         let stamp = Stamp {
@@ -659,11 +674,11 @@ mod tests {
         );
         assert_eq!(
             access(&authenticated(WEB_IDENTITY), &state, "a"),
-            [AccessDecision::Hidden; 3]
+            [AccessDecision::Hidden; 4]
         );
         assert_eq!(
             access(&Caller::Local, &state, "a"),
-            [AccessDecision::Allowed; 3]
+            [AccessDecision::Allowed; 4]
         );
     }
 

@@ -49,7 +49,7 @@ pub enum Pool {
     Responses,
     /// The appends that wait for a response.
     InFlight,
-    /// The memory of streams, producers and subscriptions.
+    /// The memory of streams, producers, subscriptions and erasures.
     Metadata,
     /// The part of the WAL between the start of throttling and the refusal of all appends.
     Wal,
@@ -99,9 +99,9 @@ impl Pool {
             }
             Self::InFlight => "; retry, or use fewer sessions",
             Self::Metadata => {
-                ", so new streams, producers, subscriptions and permissions are refused; delete \
-                 streams or producers, or ask the Writer's administrator for a larger share or \
-                 more memory"
+                ", so new streams, producers, subscriptions, permissions and erasures are refused; \
+                 delete streams or producers, trim streams with many erased keys, or ask the \
+                 Writer's administrator for a larger share or more memory"
             }
             Self::Wal => {
                 "; retry when more records are shipped; check the Writer's log for upload errors, \

@@ -6,7 +6,7 @@
 //! streams from their chunks alone (`rebuild`).
 //!
 //! [`Recovery::open`] does that in memory, compares the result with the chunks (`audit`), and goes
-//! back to the newest consistent point or to a requested time (`end`). It changes nothing, and lists only
+//! back to the newest consistent point (`end`). It changes nothing, and lists only
 //! the newest objects (`listing`). [`Recovery::run`] refuses to continue after a
 //! [`Loss`] unless the administrator has accepted it. It fences the previous Writer, and checks
 //! everything again. It then ships the records that only the archive holds (`ship`), starts a new
@@ -15,15 +15,17 @@
 //! killed at any point can therefore be run again. Of two concurrent recoveries, one fails with
 //! [`Error::Superseded`].
 //!
-//! [`Recovery::verify`] checks a backup, and [`Recovery::export`] reads one stream. Both only read.
-//! So does [`Salvage`], which reads the records that a recovery has left out (`abandoned`).
+//! [`Recovery::verify`] checks a backup, and [`Recovery::export`] reads one stream, also as it was
+//! at an earlier time. Both only read. So does [`Salvage`], which reads the records that a recovery
+//! has left out (`abandoned`). The replicas of the replaced Writer add those that only their volumes
+//! have (`hand_in`).
 //!
 //! Recoveries and exports keep erased records erased, or warn that they may not (`erasures`).
 //!
-//! A replica that has survived the loss of its majority continues with its own log, and so can a
-//! single replica that was refused; see `survivor`.
+//! A replica that has survived the loss of its majority continues with its own log; see `survivor`.
 
 mod abandoned;
+mod aftermath;
 mod archived;
 mod audit;
 mod chain;
@@ -34,7 +36,7 @@ mod epoch;
 mod erasures;
 mod export;
 mod fence;
-mod fork;
+pub(crate) mod hand_in;
 mod history;
 mod limit;
 mod listing;
@@ -58,7 +60,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use pyramid_protocol::pb::stored::v1::{ChunkRef, SnapshotDescriptor};
-use pyramid_protocol::{LogId, StreamId};
+use pyramid_protocol::{DrainToken, LogId, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Entropy, Priority};
 use pyramid_state::State;
@@ -68,10 +70,12 @@ use pyramid_wal::{self as wal, WalIdentity};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+pub use self::aftermath::{Aftermath, ReplacedWriter};
 use self::archived::ChunkId;
 pub use self::drain::DrainError;
 use self::epoch::NewEpoch;
 use self::fence::Fencer;
+pub use self::hand_in::HandIn;
 use self::history::History;
 use self::listing::BucketListing;
 use self::replay::{RecoveredLog, Repair};
@@ -82,12 +86,16 @@ pub use self::report::{
 pub use self::salvage::Salvage;
 use self::salvage::SalvagePlan;
 use self::scan::{BucketScanner, GETS_MAX};
-pub use self::types::{Error, Options, RecoveryPhase, RecoveryProgress, RecoverySource};
+pub use self::types::{
+    Error, ExportTarget, Options, RecoveryPhase, RecoveryProgress, RecoverySource,
+};
 pub use self::verify::{Finding, Verification, VerifyOptions};
 use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::objects::checkpoint::snapshot;
 use crate::objects::checkpoint::{Checkpoint, ImageReader};
+use crate::objects::context::error::Error as UploadError;
 use crate::objects::owners::Owners;
+use crate::objects::receipts::{self, HandInReceipt};
 use crate::objects::settings::PAGE_CHUNKS_MAX;
 use crate::objects::store::ChunkStore;
 use crate::objects::store::index::{Section, sections};
@@ -168,7 +176,7 @@ impl Recovery {
     pub fn open_stream(
         source: RecoverySource,
         options: Options,
-        only: Option<&str>,
+        only: Option<ExportTarget<'_>>,
         progress: watch::Sender<RecoveryProgress>,
     ) -> BoxFuture<'_, Result<Self, Error>> {
         Box::pin(async move {
@@ -181,7 +189,7 @@ impl Recovery {
         source: &RecoverySource,
         scanner: Arc<BucketScanner>,
         options: Options,
-        only: Option<&str>,
+        only: Option<ExportTarget<'_>>,
     ) -> Result<Self, Error> {
         let entropy = Arc::clone(&source.entropy);
         let buffer_bytes = source.buffer_bytes;
@@ -215,8 +223,8 @@ impl Recovery {
             survey,
             after_gap: None,
         };
-        if let Some(name) = only {
-            Box::pin(recovery.continue_after_gap(name)).await?;
+        if let Some(target) = only {
+            Box::pin(recovery.continue_after_gap(target)).await?;
         }
         Ok(recovery)
     }
@@ -351,6 +359,12 @@ impl Recovery {
             )?;
             scanner.start(RecoveryPhase::Writing, 0);
             fencer.check(&fence).await?;
+            if let Some(token) = options.drain {
+                let storing = receipts::store(chunks, drain_receipt(token));
+                storing
+                    .await
+                    .map_err(|it| Error::Upload(UploadError::Store(it)))?;
+            }
             let identity = epoch.identity;
             let checkpoint = store(chunks, entropy, state).await?;
             let write = |disk: &dyn Disk| checkpoint.write(disk, &identity.cluster_id);
@@ -365,6 +379,17 @@ impl Recovery {
                 ..report
             })
         })
+    }
+}
+
+/// A drained Writer has archived all its records, so one receipt stands for all its replicas.
+fn drain_receipt(token: DrainToken) -> HandInReceipt {
+    HandInReceipt {
+        epoch: token.epoch,
+        node_id: 0,
+        voter_count: 1,
+        log_end: u64::MAX,
+        record_count: 0,
     }
 }
 
@@ -388,7 +413,7 @@ async fn read_history(scanner: &BucketScanner, options: Options) -> Result<Histo
     let Some(token) = options.drain else {
         return History::choose(owners, options.epoch);
     };
-    if options.from_chunks || options.until_ms.is_some() || options.epoch.is_some() {
+    if options.from_chunks || options.epoch.is_some() {
         return Err(DrainError::Conflict.into());
     }
     if !token.is_from(scanner.chunks.names.cluster_id().as_bytes()) {
@@ -414,10 +439,11 @@ async fn survey(
     scanner: &BucketScanner,
     fencer: &Fencer,
     options: Options,
-    only: Option<&str>,
+    target: Option<ExportTarget<'_>>,
     history: &History,
     mut earlier: Option<RecoveredLog>,
 ) -> Result<BucketSurvey, Error> {
+    let only = target.map(|it| it.name);
     let mut attempts = 1;
     loop {
         scanner.start(RecoveryPhase::Listing, 0);
@@ -430,13 +456,11 @@ async fn survey(
                 Ok((newest, report)) => {
                     // A continued replay would not meet the causes of these losses again.
                     earlier = report.losses.is_empty().then(|| newest.clone());
-                    let until_ms = options.until_ms;
                     Box::pin(end::choose(
                         scanner,
                         &mut listing,
                         (newest, report),
-                        until_ms,
-                        only,
+                        target,
                         entropy,
                     ))
                     .await
@@ -445,10 +469,8 @@ async fn survey(
             }
         };
         let is_last = attempts == SURVEYS_MAX;
-        // Another attempt cannot avoid what the administrator has asked for.
-        let is_requested = |loss: &Loss| matches!(loss, Loss::GoesBack { .. });
         match found {
-            Ok((replay, mut report)) if is_last || report.losses.iter().all(is_requested) => {
+            Ok((replay, mut report)) if is_last || report.has_no_known_loss() => {
                 report.epoch = replay.state().epoch();
                 let doubt = question_history(scanner, history, replay.state());
                 let doubt = Box::pin(doubt).await?;

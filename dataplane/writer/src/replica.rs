@@ -229,7 +229,9 @@ async fn serve(
         running: None,
         shutdown: shutdown.clone(),
     };
-    lifecycle.start().await?;
+    if let Err(error) = lifecycle.start().await {
+        return Err(Box::pin(lifecycle.before_exit(error)).await);
+    }
     on_ready();
     let outcome = loop {
         let is_empty = lifecycle.directory.contents() == DataDirState::Empty;
@@ -246,6 +248,10 @@ async fn serve(
                 }
             }
         }
+    };
+    let outcome = match outcome {
+        Ok(()) => Ok(()),
+        Err(error) => Err(Box::pin(lifecycle.before_exit(error)).await),
     };
     shutdown.cancel();
     drain_connections(&mut servers).await;

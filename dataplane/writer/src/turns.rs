@@ -2,7 +2,7 @@
 //!
 //! Thread pools and the runtime serve their queues in order. A tenant has only a few places in each,
 //! and the rest of its work waits here. Other tenants therefore wait for those few pieces, however
-//! many calls are behind them. See `docs/decisions/0063-tenants-take-turns.md`.
+//! many calls are behind them. See `docs/decisions/0025-shared-resources.md#tenants`.
 
 use std::future::pending;
 use std::panic::resume_unwind;

@@ -172,7 +172,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         http::curl_appends_and_a_handler_receives,
         kafka::annotated_pod_produces_with_a_kafka_client,
         cli::cli_needs_only_a_kubeconfig,
-        erasure::only_a_manager_erases_a_customer,
+        erasure::only_an_eraser_erases_a_customer,
         shop::lost_database_is_refilled_from_bucket,
         validation::server_validates_samples,
         validation::server_validates_update_samples,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -188,6 +188,22 @@ impl MarkedStream {
             ranges: range.into_iter().collect(),
             reason,
         })
+    }
+
+    /// Returns how many records an erasure is the oldest one to select: among those that are
+    /// retained, and among all. Its count lies in between, because a trim may overtake the scan.
+    pub(crate) fn count_bounds(&self, reason: &str) -> RangeInclusive<u64> {
+        let position = |reason: &str| (reason.len(), reason.to_owned());
+        let mut own = self.erasures[reason].clone();
+        for (other, selected) in &self.erasures {
+            if position(other) < position(reason) {
+                own.retain(|it| !selected.contains(it));
+            }
+        }
+        let retained = (0_u64..)
+            .zip(&self.log)
+            .filter(|(offset, (number, _))| *offset >= self.first_offset && own.contains(number));
+        retained.count() as u64..=own.len() as u64
     }
 
     /// Returns the markers that only the records of these erasures have.

@@ -237,6 +237,8 @@ tests:
       - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="bad",pool="attachments"}', values: 100x20}
       - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="bad",pool="reads"}', values: 76x20}
       - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="bad",pool="reads"}', values: 100x20}
+      - {series: 'pyramid_writer_tenant_used_bytes{namespace="a",pod="leader",tenant="bad",pool="metadata"}', values: 91x20}
+      - {series: 'pyramid_writer_tenant_max_bytes{namespace="a",pod="leader",tenant="bad",pool="metadata"}', values: 100x20}
       - {series: 'pyramid_writer_tenant_connections{namespace="a",pod="leader",tenant="good"}', values: 75x20}
       - {series: 'pyramid_writer_tenant_max_connections{namespace="a",pod="leader",tenant="good"}', values: 100x20}
       - {series: 'pyramid_writer_tenant_connections{namespace="a",pod="leader",tenant="bad"}', values: 76x20}
@@ -253,6 +255,7 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: calls}
           - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: attachments}
           - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: reads}
+          - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: metadata}
           - exp_labels: {severity: warning, namespace: a, pod: leader, tenant: bad, pool: connections}
   - interval: 1m
     input_series:

@@ -137,6 +137,7 @@ async fn run(env: &TestEnv, cluster: &mut Cluster) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     tokio::try_join!(Box::pin(load), Box::pin(erasing))?;
+    check_counts(env, cluster, &stream).await?;
 
     // Nothing may be cleaned up after the completion, or be renamed during the search.
     for host in Host::ALL {
@@ -252,6 +253,32 @@ async fn erase_under_faults(
             !env.dir.join(&name).try_exists()?,
             "the upload {name} is left"
         );
+    }
+    Ok(())
+}
+
+/// Checks the count of each receipt, and that the audit log of a replica has it too.
+async fn check_counts(
+    env: &TestEnv,
+    cluster: &Cluster,
+    stream: &MarkedStream,
+) -> anyhow::Result<()> {
+    let mut receipts = env.api.client.list_erasures(STREAM).await?;
+    // A retry may leave a second receipt, which counts nothing.
+    receipts.dedup_by(|a, b| a.reason == b.reason);
+    for receipt in receipts {
+        let count = receipt.erased_records.context("a receipt has no count")?;
+        let bounds = stream.count_bounds(&receipt.reason);
+        ensure!(bounds.contains(&count), "{bounds:?} for {receipt:?}");
+        let details = format!(r#""id={} erased_records={count}""#, receipt.id);
+        wait_until("the completion is audited", DEADLINE, async || {
+            let mut logs = String::new();
+            for host in Host::ALL {
+                logs += &cluster.replica(host).log()?;
+            }
+            Ok(logs.contains(&details))
+        })
+        .await?;
     }
     Ok(())
 }

@@ -41,7 +41,7 @@ interrupt_add() {
 interrupt_add 4
 interrupt_add 5
 pyramid replica add 127.0.0.5:7400
-fails 'empty its data directory' pyramid replica add 127.0.0.4:7400
+fails 'with a new data directory' pyramid replica add 127.0.0.4:7400
 PYRAMID_WRITER+=,127.0.0.5:7400 PYRAMID_ADMIN+=,127.0.0.5:7402
 pyramid replica list --admin 127.0.0.4:7402,$PYRAMID_ADMIN >list
 grep '^127.0.0.4:7402 did not finish joining' list

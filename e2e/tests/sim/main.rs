@@ -406,7 +406,7 @@ fn erased_records_stay_erased_and_leave_no_byte() {
             "too quiet"
         );
         ensure!(
-            stats.located_reads > 0 && stats.erased_markers >= 20,
+            stats.located_reads > 0 && stats.erased_markers >= 20 && stats.counted_records > 0,
             "too quiet"
         );
         Ok(())

@@ -15,14 +15,16 @@ use super::event::{self, Event, EventRequest};
 use super::http::HttpClient;
 use super::position_store::{Advance, PositionStore, compare, outdated, written_epoch};
 use super::store_pacer::StorePacer;
-use super::{ApplicationClient, Error, SendResult, record_headers, response_with};
+use super::{
+    ApplicationClient, Error, HandlerProperties, SendResult, record_headers, response_with,
+};
 use crate::fault_log::FaultLog;
 use crate::subscribed_stream::SubscribedStream;
 
 /// A push starts no request after this time, so that a slow endpoint's position is stored often.
 const POSTING_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Returns whether the shard has its lease and is not paused.
+/// Returns whether the shard has its lease, is not paused, and knows of no erasure since its read.
 pub(crate) type IsActive = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// Takes the outcome of a request, and the number of its records.
@@ -70,6 +72,14 @@ impl Adapter {
             deferred: None,
             store_started_at: None,
         })
+    }
+
+    pub(crate) fn properties(&self) -> HandlerProperties {
+        HandlerProperties {
+            has_database: false,
+            follows_recoveries: true,
+            has_request_per_record: !self.posts_batches,
+        }
     }
 
     /// Handles a push, with `deadline` for each request. `observe` gets the outcome of

@@ -49,6 +49,7 @@ pub(crate) fn empty(
         next: Some(next.into()),
         stream_next_offset: next.offset.get(),
         omitted: None,
+        erased: None,
         cursor: key.position_name(),
         positions: [(key.position_name(), pb::Position::from(next))].into(),
         // The client sets it when it sends the push.
@@ -106,7 +107,7 @@ pub(crate) async fn query(
 }
 
 /// Sends a probe, and returns the position in the response. Accepting a probe is an error.
-pub(crate) async fn send_probe(
+async fn send_probe(
     application: &ApplicationClient,
     probe: pb::PushRequest,
     timeout: Duration,
@@ -114,6 +115,20 @@ pub(crate) async fn send_probe(
     match send(application, probe, timeout).await? {
         Reply::Stored(stored) => Ok(stored),
         Reply::Accepted => Err(ProtocolViolation::ProbeAccepted.into()),
+    }
+}
+
+/// Checks that the application works. An at-least-once endpoint could take `probe` for an event, so it
+/// gets its health check instead.
+pub(crate) async fn check_handler(
+    application: &ApplicationClient,
+    is_at_least_once: bool,
+    probe: pb::PushRequest,
+    timeout: Duration,
+) -> Result<(), Error> {
+    match application.http().filter(|_| is_at_least_once) {
+        Some(endpoint) => Ok(endpoint.probe(timeout).await?),
+        None => send_probe(application, probe, timeout).await.map(drop),
     }
 }
 

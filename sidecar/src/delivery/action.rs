@@ -28,12 +28,12 @@ pub(super) struct Inputs<'a> {
     pub(super) signals: Signals,
     pub(super) has_lease: bool,
     pub(super) has_retry_slot: bool,
+    /// Whether records of the last read may have been erased since.
+    pub(super) is_read_outdated: bool,
     /// The stream id and epoch that all shards of the stream have entered.
     pub(super) open_gate: Option<(StreamId, u64)>,
     /// Whether a stream is waiting for memory to read into.
     pub(super) is_memory_contended: bool,
-    /// Whether an at-least-once endpoint gets each push in one request. This never changes.
-    pub(super) posts_batches: bool,
     /// The limits that the application and the free memory set for the next push.
     pub(super) push_records_max: u64,
     pub(super) push_bytes_max: usize,
@@ -48,6 +48,8 @@ pub(super) struct Signals {
     pub(super) mismatches: u64,
     /// Changes that may end a halt which the shards of a stream share.
     pub(super) group_progress: u64,
+    /// Erasures in any stream of the subscription.
+    pub(super) erasures: u64,
 }
 
 /// The one thing that a worker does at a time. A stop, a new configuration or a change of the lease
@@ -108,6 +110,15 @@ impl Action {
             return None;
         };
         Some(summary.span())
+    }
+
+    /// Returns whether the action holds a copy of records.
+    pub(super) fn has_records(&self) -> bool {
+        if let Self::Reserve(push) | Self::Acquire(Slot::Push(push)) = self {
+            return push.content.records > 0;
+        }
+        matches!(self, Self::Park(..))
+            || matches!(self, Self::Send { summary, .. } if summary.records() > 0)
     }
 
     /// Returns the cause to report if the action takes too long.

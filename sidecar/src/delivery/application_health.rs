@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::application::cursor_request::{self, send_probe};
+use crate::application::cursor_request::{self, check_handler};
 use crate::application::{self, ApplicationClient, SendResult};
 use crate::delivery::settings::{ReceivedAssignment, StreamSettings, unsupported_reason};
 use crate::metrics::Metrics;
@@ -194,10 +194,9 @@ impl HealthMonitor {
                     self.reads_nothing.store(reads_nothing, Ordering::Relaxed);
                     let (request, timeout) =
                         probe(&self.subscription, &it.assignment, turn, default_timeout)?;
-                    let endpoint = application.http().filter(|_| it.assignment.at_least_once);
-                    (!is_unsupported).then_some((endpoint, request, timeout))
+                    (!is_unsupported).then_some((it.assignment.at_least_once, request, timeout))
                 });
-                let Some((endpoint, request, timeout)) = next else {
+                let Some((at_least_once, request, timeout)) = next else {
                     *self.history.lock() = None;
                     if assigned.changed().await.is_err() {
                         return;
@@ -209,10 +208,7 @@ impl HealthMonitor {
                     .lock()
                     .is_none_or(|it| it.needs_probe(Instant::now()));
                 if is_due {
-                    let result = match endpoint {
-                        Some(endpoint) => endpoint.probe(timeout).await.map_err(Into::into),
-                        None => send_probe(&application, request, timeout).await.map(drop),
-                    };
+                    let result = check_handler(&application, at_least_once, request, timeout).await;
                     match &result {
                         Ok(()) => self.record(None),
                         Err(error) => self.record(Some(error)),

@@ -7,6 +7,7 @@ use pyramid_protocol::{Offset, Position, StreamId};
 
 use super::parking::NotParked;
 use super::resolver::ShardFault;
+use crate::application::HandlerProperties;
 use crate::application::negotiation::StreamView;
 
 /// A halt, with what the pusher has found out since.
@@ -30,7 +31,7 @@ impl Halt {
         }
     }
 
-    /// Returns a halt that a review would only confirm.
+    /// Returns a halt whose cause need not be checked again.
     pub(crate) fn reviewed(reason: HaltReason) -> Self {
         Self {
             needs_review: false,
@@ -125,8 +126,7 @@ pub(crate) struct HaltContext {
     pub(crate) failed_move: Option<String>,
     /// The shards that the suggested move covers, if the stream has shards and they are known.
     pub(crate) shards: Option<HaltedShards>,
-    /// Whether the Writer has the positions, so that there is no database to change.
-    pub(crate) is_at_least_once: bool,
+    pub(crate) handler: HandlerProperties,
 }
 
 /// The shards of a stream that lack their position for the same reason.

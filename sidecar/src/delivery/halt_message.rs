@@ -168,10 +168,10 @@ fn key_advice(key: &[u8]) -> String {
 
 fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltContext) -> String {
     let by_hand = |change: &str| {
-        if context.is_at_least_once {
-            "to continue with the records that the stream has,".to_owned()
-        } else {
+        if context.handler.has_database {
             format!("{change} (follow {DATABASE_GUIDE}), then")
+        } else {
+            "to continue with the records that the stream has,".to_owned()
         }
     };
     let (stored, lead_in, offset) = match *halt {
@@ -191,7 +191,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         HaltReason::EpochChanged { .. }
         | HaltReason::SiblingPastLoss { .. }
         | HaltReason::Shards(ShardFault::Missing(_) | ShardFault::MissingRoot)
-            if context.is_at_least_once =>
+            if context.handler.follows_recoveries =>
         {
             return "; no action is needed, because the Writer has the position".to_owned();
         }
@@ -494,9 +494,8 @@ mod tests {
             let found = HaltedShards::find(&halt, stream, &positions);
             let context = HaltContext {
                 stream: Some(stream),
-                failed_move: None,
                 shards: found,
-                is_at_least_once: false,
+                ..HaltContext::default()
             };
             let message = halt_message(&SubscribedStream::whole("s", "a"), &halt, &context);
             assert!(

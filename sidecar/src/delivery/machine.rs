@@ -28,6 +28,7 @@ use super::parking::{FailureTimer, OmissionTracker};
 use super::position_checks::CheckCause;
 use super::retry_delays::RetryDelays;
 use super::settings::StreamSettings;
+use crate::application::HandlerProperties;
 use crate::application::negotiation::StreamView;
 use crate::application::push_size::PushSize;
 use crate::config::Timing;
@@ -57,10 +58,10 @@ const EARLY_CHECK_DIVISOR: u32 = 15;
 /// The delivery of one shard. A whole stream is shard 0 of 1.
 pub(super) struct Delivery {
     key: SubscribedStream,
+    handler: HandlerProperties,
     /// The settings and signals that the delivery has acted on.
     settings: Arc<StreamSettings>,
     signals: Signals,
-    posts_batches: bool,
     phase: Phase,
     /// The action that continues the last event. It is dropped if the configuration changes or the
     /// lease is lost, so it must be safe to start again from the phase alone.
@@ -160,12 +161,16 @@ impl Failures {
 }
 
 impl Delivery {
-    pub(super) fn new(key: SubscribedStream, inputs: &Inputs<'_>) -> Self {
+    pub(super) fn new(
+        key: SubscribedStream,
+        handler: HandlerProperties,
+        inputs: &Inputs<'_>,
+    ) -> Self {
         Self {
             key,
+            handler,
             settings: Arc::clone(&inputs.settings),
             signals: inputs.signals,
-            posts_batches: inputs.posts_batches,
             phase: Phase::Locating,
             follow_up: None,
             needs_check: Some(CheckCause::Event),
@@ -182,6 +187,9 @@ impl Delivery {
 
     /// Decides what the worker does next.
     pub(super) fn next_action(&mut self, inputs: &Inputs<'_>) -> Action {
+        if inputs.is_read_outdated {
+            self.drop_records();
+        }
         let follow_up = self.follow_up.take().filter(|_| self.may_continue(inputs));
         self.adopt_settings(inputs);
         if self.settings.paused {
@@ -317,6 +325,16 @@ impl Delivery {
         }
     }
 
+    /// Drops every copy of the records that were read, and ends their read. One that has nothing
+    /// and cannot reach the Writer continues, so that it keeps its backoff and its message.
+    fn drop_records(&mut self) {
+        self.follow_up.take_if(|it| it.has_records());
+        let buffer = self.buffer();
+        if !buffer.is_some_and(|it| it.is_empty() && it.interruption().is_some()) {
+            self.release_buffer();
+        }
+    }
+
     /// Returns the position that the application last reported.
     fn stored(&self) -> Option<Position> {
         match self.phase {
@@ -331,15 +349,6 @@ impl Delivery {
             Phase::Halted { halt, .. } => Some(halt),
             Phase::Standby | Phase::Locating | Phase::Delivering { .. } => None,
         }
-    }
-
-    fn is_at_least_once(&self) -> bool {
-        self.settings.at_least_once.is_some()
-    }
-
-    /// Returns whether each record of a push has a request, and a timeout, of its own.
-    fn posts_single_records(&self) -> bool {
-        self.is_at_least_once() && !self.posts_batches
     }
 
     fn has_siblings(&self) -> bool {
@@ -378,13 +387,18 @@ impl Delivery {
 
     fn handle_signals(&mut self, inputs: &Inputs<'_>) {
         let before = std::mem::replace(&mut self.signals, inputs.signals);
-        if self.signals.disconnects != before.disconnects {
-            // A new process may have another database, or accept what the old one rejected.
+        let has_reconnected = self.signals.disconnects != before.disconnects;
+        if has_reconnected {
+            // A new process may have another database.
             self.needs_check = Some(CheckCause::Event);
             self.take_unparked();
-            if let Some(HaltReason::Rejected { .. }) = self.halt().map(|halt| &halt.reason) {
-                self.end_halt(inputs);
-            }
+        }
+        // A new process may accept what the old one rejected. And if the record is erased, the halt
+        // must neither wait for it nor show its key.
+        if (has_reconnected || self.signals.erasures != before.erasures)
+            && let Some(HaltReason::Rejected { .. }) = self.halt().map(|halt| &halt.reason)
+        {
+            self.end_halt(inputs);
         }
         if self.signals.mismatches != before.mismatches {
             self.needs_check = Some(CheckCause::Event);

@@ -19,7 +19,9 @@ use super::machine::Delivery;
 use super::publisher::Publisher;
 use super::settings::StreamSettings;
 use super::shard_group::{GroupClient, ShardGroup};
+use crate::application::HandlerProperties;
 use crate::application::adapter::{Adapter, IsActive};
+use crate::read::erasures::{KnownErasures, ReadStamp};
 use crate::read::shared::ShardReader;
 use crate::status::ParkedTotal;
 use crate::subscribed_stream::SubscribedStream;
@@ -32,10 +34,13 @@ pub(crate) struct StreamWorker {
     shared: Arc<WorkerContext>,
     key: SubscribedStream,
     group: Arc<ShardGroup>,
+    handler: HandlerProperties,
     executor: Executor,
     publisher: Publisher,
     /// The read that fills the delivery's buffer.
     reader: Option<ShardReader>,
+    /// The stamp of the last read. It outlasts the reader, as a copy of the records can.
+    stamp: watch::Sender<Option<ReadStamp>>,
     /// The stream's turn in the subscription's schedule of position checks.
     check_turn: Option<Instant>,
     settings: watch::Receiver<Arc<StreamSettings>>,
@@ -56,11 +61,13 @@ impl StreamWorker {
         stop: CancellationToken,
     ) -> Self {
         let (parent_sender, parent) = watch::channel(None);
-        // A worker keeps its guarantee, because a change replaces it.
+        // The guarantee chooses the handler once, because a change of it replaces the worker.
         let at_least_once = settings.borrow().at_least_once;
         let writer = at_least_once.map(|_| shared.reads.context().client.clone());
         let application = shared.application.with_positions_in(writer);
-        let is_active = is_active(settings.clone(), lease.clone());
+        let stamp = watch::Sender::new(None);
+        let erasures = shared.reads.context().erasures.clone();
+        let is_active = is_active(settings.clone(), lease.clone(), stamp.subscribe(), erasures);
         let pacer = shared.store_pacer.clone();
         let faults = shared.faults.clone();
         let adapter = Adapter::new(&application, &key, pacer, faults, is_active, stop.clone());
@@ -73,6 +80,10 @@ impl StreamWorker {
             parent: parent_sender,
         };
         Self {
+            handler: adapter
+                .as_ref()
+                .map(Adapter::properties)
+                .unwrap_or_default(),
             executor: Executor::new(
                 Arc::clone(&shared),
                 key.cursor.stream.clone(),
@@ -86,6 +97,7 @@ impl StreamWorker {
                 group_progress: group.progress(),
             },
             reader: None,
+            stamp,
             check_turn: None,
             shared,
             key,
@@ -100,7 +112,7 @@ impl StreamWorker {
     /// Delivers until the worker is stopped, and then waits for any push in flight. Continues the
     /// total of the worker that it replaces, and returns its own.
     pub(crate) async fn run(mut self, parked: ParkedTotal) -> ParkedTotal {
-        let delivery = &mut Delivery::new(self.key.clone(), &self.inputs());
+        let delivery = &mut Delivery::new(self.key.clone(), self.handler, &self.inputs());
         delivery.set_parked_total(parked);
         while !self.stop.is_cancelled() {
             self.collect(delivery);
@@ -154,7 +166,9 @@ impl StreamWorker {
         if let Action::Read(position) = action {
             self.reader = None;
             let reads = &self.shared.reads;
-            self.reader = Some(reads.join(&self.key.cursor, position, settings.archived_only));
+            let reader = reads.join(&self.key.cursor, position, settings.archived_only);
+            self.stamp.send_replace(Some(reader.stamp()));
+            self.reader = Some(reader);
         }
         let in_flight = action.offsets_in_flight();
         let is_abortable = !matches!(action, Action::Send { .. } | Action::Park(..));
@@ -211,8 +225,9 @@ impl StreamWorker {
         // Only a push in flight delays the stop.
         in_flight.as_ref()?;
         let graceful_stop = &self.shared.graceful_stop;
-        if settings.at_least_once.is_some() {
-            // After a replay, the next worker would repeat a request that is still open.
+        if !self.handler.has_database {
+            // A replay replaces this worker. If the request were still open, the next worker would
+            // send it again, and the endpoint would process both.
             let exit = graceful_stop.stop_token();
             let finishing = exit.run_until_cancelled(&mut operation);
             if let Ok(Some(event)) = timeout(settings.push_timeout, finishing).await {
@@ -232,11 +247,14 @@ impl StreamWorker {
             // The lease is read first, so that the settings that arrived with it are never missed.
             has_lease: self.lease.borrow().is_held(),
             settings: Arc::clone(&self.settings.borrow()),
-            signals: self.signals.sample(),
+            signals: self.signals.sample(&reads.erasures),
+            is_read_outdated: self
+                .stamp
+                .borrow()
+                .is_some_and(|it| reads.erasures.is_outdated(it)),
             has_retry_slot: self.executor.has_retry_slot(),
             open_gate: self.group.open_gate(),
             is_memory_contended: reads.budget.is_contended(),
-            posts_batches: application.posts_batches(),
             push_records_max: application
                 .push_records_max()
                 .min(self.executor.push_records_max()),
@@ -269,14 +287,17 @@ impl StreamWorker {
     }
 }
 
-/// Lets an adapter see a pause or a lost lease during a push.
+/// Lets an adapter see a pause, a lost lease or an erasure during a push.
 fn is_active(
     settings: watch::Receiver<Arc<StreamSettings>>,
     lease: watch::Receiver<Lease>,
+    stamp: watch::Receiver<Option<ReadStamp>>,
+    erasures: KnownErasures,
 ) -> IsActive {
     Box::new(move || {
         let has_lease = lease.borrow().is_held();
-        has_lease && !settings.borrow().paused
+        let is_outdated = stamp.borrow().is_some_and(|it| erasures.is_outdated(it));
+        has_lease && !is_outdated && !settings.borrow().paused
     })
 }
 
@@ -288,11 +309,12 @@ struct SignalReceivers {
 }
 
 impl SignalReceivers {
-    fn sample(&mut self) -> Signals {
+    fn sample(&mut self, erasures: &KnownErasures) -> Signals {
         Signals {
             disconnects: *self.disconnects.borrow_and_update(),
             mismatches: *self.mismatches.borrow_and_update(),
             group_progress: *self.group_progress.borrow_and_update(),
+            erasures: erasures.changes(),
         }
     }
 

@@ -12,7 +12,7 @@ use pyramid_runtime::net::Connect;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::application::cursor_request::{self, impossible_probe, send_probe};
+use crate::application::cursor_request::{self, check_handler, impossible_probe};
 use crate::application::{ApplicationClient, PushFailure};
 use crate::fault_log::FaultLog;
 use crate::routes::{DeclaredHandler, Routes};
@@ -86,16 +86,12 @@ impl FirstProbe {
                 summary: "the target is invalid",
                 details: error.to_string(),
             })?;
-        if let Some(endpoint) = application.http().filter(|_| handler.is_at_least_once) {
-            let result = endpoint.probe(self.timeout).await;
-            return Ok(result.map_err(cursor_request::Error::from)?);
-        }
         let key = SubscribedStream {
             subscription: Arc::clone(&self.subscription),
             cursor: handler.stream.into(),
         };
         let probe = impossible_probe(&key, StreamId::MIN);
-        send_probe(&application, probe, self.timeout).await?;
+        check_handler(&application, handler.is_at_least_once, probe, self.timeout).await?;
         Ok(())
     }
 

@@ -175,6 +175,20 @@ impl ReadBuffer {
         (next.epoch == stored.epoch && next.offset > stored.offset).then_some(next)
     }
 
+    /// Returns a range with all erased offsets between the position and `next`, if there are any.
+    pub(crate) fn erased_before(&self, next: Offset) -> Option<Range<Offset>> {
+        let pushed = self
+            .buffered
+            .partition_point(|it| it.batch.base_offset < next);
+        let gaps = self.buffered.iter().map(|it| &it.erased_before);
+        gaps.chain([&self.status.erased])
+            .take(pushed + 1)
+            .flatten()
+            .map(|it| it.start.max(self.position.offset)..it.end.min(next))
+            .filter(|it| !it.is_empty())
+            .reduce(|first, last| first.start..last.end)
+    }
+
     /// Returns the offset after the last buffered record.
     pub(crate) fn records_end(&self) -> Offset {
         self.buffered

@@ -35,6 +35,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use self::inbox::{Demand, HashedBatch, Inbox, Limits};
 use self::wait::{Backlog, ShardProgress};
 use super::buffer::ReadBuffer;
+use super::erasures::ReadStamp;
 use super::stream::{ReadContext, ReadStatus, STALL_TIMEOUT};
 
 /// The time for which a new shard waits for others before it starts a read. Shards find their
@@ -78,6 +79,7 @@ impl SharedReads {
                 stream: stream.clone(),
                 count,
                 archived_only,
+                stamp: self.context.erasures.stamp(),
                 shards: BTreeMap::new(),
                 reads: BTreeMap::new(),
                 last_id: 0,
@@ -91,7 +93,12 @@ impl SharedReads {
         let known = groups
             .entry((stream.clone(), count, archived_only))
             .or_default();
-        let group = known.upgrade().unwrap_or_else(create);
+        // The reads of an outdated group may hold erased records. Its other shards soon leave it too.
+        let erasures = &self.context.erasures;
+        let current = known
+            .upgrade()
+            .filter(|it| !erasures.is_outdated(it.lock().stamp));
+        let group = current.unwrap_or_else(create);
         *known = Arc::downgrade(&group);
         group
     }
@@ -158,6 +165,11 @@ impl ShardSignals {
 }
 
 impl ShardReader {
+    /// Returns what was known about erasures before any of the records was read.
+    pub(crate) fn stamp(&self) -> ReadStamp {
+        self.group.lock().stamp
+    }
+
     /// Waits until there may be something to collect. This method is cancel safe.
     pub(crate) async fn changed(&self) {
         let progress = async {
@@ -200,6 +212,7 @@ impl ShardReader {
         shard.inbox.consume(shard.consumed, limits);
         let batches = std::mem::take(&mut shard.inbox.batches);
         let scanned = shard.inbox.scanned;
+        let erased = shard.inbox.erased.clone();
         let needs_read = shard.needs_read_at(scanned);
         let mut status = ReadStatus {
             // The records that arrive together with an error get one push.
@@ -219,7 +232,7 @@ impl ShardReader {
             group.start_read(Arc::clone(&self.group), scanned, self.joined_at);
         }
         group.wake_waiting_reads();
-        buffer.extend(batches, scanned, status);
+        buffer.extend(batches, scanned, ReadStatus { erased, ..status });
     }
 }
 
@@ -240,6 +253,8 @@ struct ReadGroup {
     stream: StreamName,
     count: ShardCount,
     archived_only: bool,
+    /// It precedes all reads of the group.
+    stamp: ReadStamp,
     shards: BTreeMap<u64, ShardState>,
     reads: BTreeMap<u64, ReadState>,
     last_id: u64,

@@ -1,6 +1,7 @@
 //! One read of a stream for delivery: how it is opened, what it reports, and the form in which its
 //! batches are kept.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use pyramid_protocol::{Batch, Offset, Position, StreamName, batch};
 use pyramid_storage::Fetcher;
 use tokio::time::Instant;
 
+use super::erasures::KnownErasures;
 use crate::metrics::Metrics;
 
 /// The read-ahead limit per cursor while at least half of the budget is free: one push in flight and
@@ -29,6 +31,7 @@ pub(crate) struct ReadContext {
     pub(crate) client: Client,
     pub(crate) fetcher: Option<Fetcher>,
     pub(crate) budget: ReadBudget,
+    pub(crate) erasures: KnownErasures,
     pub(crate) metrics: Metrics,
 }
 
@@ -92,6 +95,8 @@ pub(crate) struct ReadStatus {
     pub(crate) error: Option<read::Error>,
     /// The reason why the Writer is currently unreachable.
     pub(crate) interruption: Option<String>,
+    /// The range of the erased offsets after the shard's last record.
+    pub(crate) erased: Option<Range<Offset>>,
 }
 
 impl ReadStatus {
@@ -164,6 +169,8 @@ pub(crate) struct BufferedBatch {
     /// The batch as it is pushed. The records of `batch` are a slice of it.
     pub(crate) encoded: Bytes,
     pub(crate) batch: Batch,
+    /// The range of the erased offsets between the shard's previous record and this batch.
+    pub(crate) erased_before: Option<Range<Offset>>,
     // The permit holds the batch's share of the memory budget.
     _permit: BytePermit,
 }
@@ -181,6 +188,7 @@ impl BufferedBatch {
             _permit: permit.split(encoded.len()),
             encoded,
             batch,
+            erased_before: None,
         }
     }
 }

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::delivery::application_health::HealthMonitor;
 use crate::delivery::settings::ReceivedAssignment;
+use crate::read::erasures::{self, KnownErasures};
 use crate::status::StatusBoard;
 use crate::subscription::report_filter::ReportFilter;
 
@@ -45,6 +46,7 @@ pub(crate) struct AttachmentTask {
     /// The latest assignment, if one has arrived. It remains in effect while the Writer is
     /// unreachable.
     pub(crate) assignment: watch::Sender<Option<ReceivedAssignment>>,
+    pub(crate) erasures: KnownErasures,
     pub(crate) application_health: HealthMonitor,
 }
 
@@ -157,6 +159,10 @@ impl AttachmentTask {
         let _attached = self.board.attach(&self.subscription);
         let mut full_reports = interval(FULL_REPORT_INTERVAL);
         full_reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // A question is named after the milliseconds since this time.
+        let attached_at = Instant::now();
+        let mut erasure_checks = interval(erasures::CHECK_INTERVAL);
+        erasure_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reported = 0;
         let mut report_at = Instant::now();
         loop {
@@ -169,6 +175,14 @@ impl AttachmentTask {
                     return AttachOutcome::Stopped;
                 }
                 message = messages.message() => {
+                    if let Ok(Some(pb::AttachResponse {
+                        message: Some(Response::Erasures(check)),
+                    })) = &message
+                    {
+                        let asked_at = attached_at.checked_add(Duration::from_millis(check.question));
+                        self.erasures.observe(check.erasure_version, asked_at);
+                        continue;
+                    }
                     let message = message.map_err(|status| Refusal::from_status(&status));
                     match message.and_then(|message| self.handle_message(message, filter)) {
                         Ok(true) => reported = 0,
@@ -184,6 +198,12 @@ impl AttachmentTask {
                     }
                 }
                 _ = full_reports.tick() => reported = self.report(&requests, filter, 0).unwrap_or(0),
+                _ = erasure_checks.tick() => {
+                    let question = u64::try_from(attached_at.elapsed().as_millis()).unwrap_or(0);
+                    let message = Some(Request::CheckErasures(question));
+                    // If the channel is full, the next question replaces this one.
+                    requests.try_send(pb::AttachRequest { message }).ok();
+                }
                 // A delayed report loses no change, because the next one includes everything after
                 // `version`.
                 () = self.wait_for_change(&mut changes, report_at) => {
@@ -261,13 +281,14 @@ impl AttachmentTask {
             .ok_or_else(|| connection_lost("the Writer closed the subscription's connection"))?;
         let assignment = match message.message {
             Some(Response::Assignment(mut assignment)) => {
+                self.erasures.observe(assignment.erasure_version, None);
                 assignment.fill_shards();
                 Some(assignment)
             }
             Some(Response::Leases(leases)) => self.with_leases(leases),
             Some(Response::Refused(refusal)) => return Err(refusal),
             // A newer Writer may send other messages. Each assignment is complete without them.
-            None => None,
+            Some(Response::Erasures(_)) | None => None,
         };
         let Some(assignment) = assignment else {
             return Ok(false);

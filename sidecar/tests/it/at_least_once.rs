@@ -195,6 +195,24 @@ async fn endpoint_gets_only_records_and_idling_stores_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_endpoint_gets_no_erased_record_after_the_bound() {
+    for (shards, is_cut_off) in [(1, false), (2, false), (1, true), (2, true)] {
+        let test = Fixture::new(60, shards).await;
+        (0..60).for_each(|_| test.respond(Duration::from_secs(1), 204));
+        let _pusher = test.start().await;
+        test.wait_for_requests(1).await;
+        test.writer
+            .change(|it| it.ignores_erasure_checks = is_cut_off);
+        // Without the erasure, the first of them would be posted after this many seconds.
+        let first = if is_cut_off { 31 } else { 12 };
+        test.writer
+            .erase("a", |offset| (u64::from(first)..59).contains(&offset));
+        test.wait_for_stored(60).await;
+        test.assert_received((0..first).chain([59]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_422_rejects_and_only_the_failed_record_is_resent() {
     let test = Fixture::new(4, 1).await;
     for status in [200, 500, 400, 404, 413, 307, 429, 202, 422] {

@@ -1,9 +1,10 @@
 //! Tests that pushes pass over erased records.
 
 use pyramid_client::fake_writer::FakeWriter;
-use pyramid_protocol::pb::v1::PushState;
+use pyramid_protocol::pb::v1::{OmissionCause, PushState};
 
 use crate::fake_application::{ApplicationFault, FakeApplication};
+use crate::skips::{add_skip, omitted};
 use crate::{TestPusher, wait_for_state};
 
 /// Starts a Writer whose stream `a` has one batch with the values 0 to 99, and an application.
@@ -38,13 +39,12 @@ async fn one_push_passes_many_erased_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_of_a_halt_passes_the_erased_rest_of_the_stream() {
+async fn halt_on_an_erased_record_ends_by_itself() {
     let (writer, application) = start(1).await;
     application.set_fault("a", Some(ApplicationFault::RejectAt(7)));
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     writer.erase("a", |offset| offset >= 7);
-    writer.change_assignment("s", |it| it.retry_token = "again".into());
     application
         .wait_for("the end", |state| state.offset("a") == Some(100))
         .await;
@@ -64,4 +64,39 @@ async fn failing_record_is_not_pushed_from_the_buffer_forever() {
         .wait_for_values("a", &values((0..7).chain(8..100)))
         .await;
     application.check();
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_shard_is_told_of_erased_offsets() {
+    for shards in [1, 2] {
+        let (writer, application) = start(shards).await;
+        writer.erase("a", |offset| [20, 21, 30].contains(&offset));
+        let _pusher = TestPusher::start(&writer, &application).await;
+        application
+            .wait_for("all shards", |it| it.erased.len() == shards as usize)
+            .await;
+        for ranges in application.inspect(|it| it.erased.clone()).into_values() {
+            assert_eq!(Vec::from_iter(ranges), [(20, 31)]);
+        }
+        application.check();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn erased_offsets_hide_no_skip() {
+    let (writer, application) = start(1).await;
+    writer.erase("a", |offset| [0, 2].contains(&offset));
+    add_skip(
+        &writer,
+        omitted(&writer, OmissionCause::Skipped, 1)
+            .position
+            .unwrap(),
+        None,
+    );
+    let _pusher = TestPusher::start(&writer, &application).await;
+    application.wait_for_values("a", &values(3..100)).await;
+    application.inspect(|it| {
+        assert_eq!(it.omitted, [omitted(&writer, OmissionCause::Skipped, 1)]);
+        assert_eq!(it.erased["a"], [(0, 1), (2, 3)].into());
+    });
 }

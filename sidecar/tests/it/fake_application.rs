@@ -58,6 +58,8 @@ pub(crate) struct ApplicationState {
     moves: Vec<(u64, u64)>,
     /// What each of those pushes has named as omitted.
     pub(crate) omitted: Vec<pb::Omitted>,
+    /// The ranges that the pushes of each cursor have named as erased.
+    pub(crate) erased: BTreeMap<String, BTreeSet<(u64, u64)>>,
     /// The number of splits that were accepted.
     pub(crate) splits: usize,
     /// The timeouts that the pushes have carried.
@@ -236,6 +238,10 @@ impl ApplicationState {
         request.positions = positions.map(|(name, at)| (shorten(name), *at)).collect();
         request.cursor = shorten(&request.cursor);
         self.timeouts_ms.insert(request.timeout_ms);
+        if let Some(it) = request.erased {
+            let ranges = self.erased.entry(request.cursor.clone()).or_default();
+            ranges.insert((it.base_offset, it.next_offset));
+        }
         request
     }
 

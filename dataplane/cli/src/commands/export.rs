@@ -7,7 +7,7 @@ use anyhow::{anyhow, ensure};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, FromArgMatches};
 use pyramid_protocol::{Batch, Offset};
-use pyramid_writer::recover::{Error, Loss, Options, Salvage};
+use pyramid_writer::recover::{Error, ExportTarget, Loss, Options, Salvage};
 
 use crate::backend::BackendArgs;
 use crate::bucket::{Bucket, BucketArgs, explain_error, parse_until, with_progress};
@@ -102,9 +102,8 @@ pub(crate) struct Args {
     #[arg(long, help_heading = BUCKET_HEADING)]
     allow_loss: bool,
 
-    /// Last resort: ignore the snapshots and the archive, and read only chunks. Unshipped records and
-    /// cursors are left out, and records may return that were trimmed or deleted.
-    #[arg(long, help_heading = BUCKET_HEADING)]
+    /// Read only chunks; see docs/reference/recovery.md#the-last-resort.
+    #[arg(long, hide = true, help_heading = BUCKET_HEADING)]
     from_chunks: bool,
 
     #[command(flatten)]
@@ -222,12 +221,15 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let options = Options {
         allow_loss,
         from_chunks,
-        until_ms: until,
         epoch,
         take_over: true,
         ..Options::default()
     };
-    let exported = export(&bucket, options, &stream, output).await;
+    let target = ExportTarget {
+        name: &stream,
+        until_ms: until,
+    };
+    let exported = export(&bucket, options, target, output).await;
     if exported.is_err() && epoch.is_some() {
         print_notice(
             "an abandoned history is whole only for a while; add the --from that \
@@ -259,6 +261,14 @@ async fn salvage(
     for loss in salvage.losses().iter().filter(|it| it.stream().is_none()) {
         printer.warning(loss.to_string())?;
     }
+    let uncommitted = salvage.uncommitted();
+    if !uncommitted.is_empty() {
+        printer.warning(format!(
+            "offsets {} to {} (exclusive) may never have been acknowledged: the replica that \
+             handed them in did not know them to be committed",
+            uncommitted.start, uncommitted.end
+        ))?;
+    }
     printer.finish()?;
     print_notice(
         "warning: an import may undo erasures, such as those of other epochs: repeat the erasures of \
@@ -288,11 +298,12 @@ async fn until_interrupted(export: impl Future<Output = anyhow::Result<()>>) -> 
 async fn export(
     bucket: &Bucket,
     options: Options,
-    name: &str,
+    target: ExportTarget<'_>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
+    let name = target.name;
     let recovery =
-        with_progress(|progress| bucket.plan_stream(options, Some(name), progress)).await?;
+        with_progress(|progress| bucket.plan_stream(options, Some(target), progress)).await?;
     let report = recovery.report();
     let found = report.streams.iter().find(|stream| stream.name == name);
     let Some(found) = found else {

@@ -121,7 +121,7 @@ are unused, and hastens the erasure of deleted streams and trimmed records. Thos
 twice the URL lifetime, 10 minutes by default. After a recovery, everything waits for the end of the
 hold, a day by default.
 
-No recovery can end at an earlier time afterwards, and a copy of the bucket may be unusable until it
+No export can read an earlier time afterwards, and a copy of the bucket may be unusable until it
 has caught up. A new window starts at once.")]
 struct EndWindowArgs {
     /// Do not ask for confirmation. Required if standard input is not a terminal.
@@ -277,8 +277,7 @@ async fn end_window(
     let mut source = KeySource::open(backend, object).await?;
     check_rotation(&source.keys().await?, no_rotation)?;
     if !yes {
-        confirm("End the recovery window? No recovery can end at an earlier time afterwards.")
-            .await?;
+        confirm("End the recovery window? No export can read an earlier time afterwards.").await?;
     }
     source.end_window().await?;
     let ended = "ended the recovery window";

@@ -86,6 +86,16 @@ struct FeatureLevelArgs {
     level: Option<u32>,
 }
 
+#[cfg(not(feature = "kubernetes"))]
+impl crate::cluster::Cluster {
+    pub(crate) async fn replica_report(
+        &self,
+        _: Option<&str>,
+    ) -> anyhow::Result<list::WriterReport> {
+        match *self {}
+    }
+}
+
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let Args { backend, command } = args;
     let target = match (backend.resolve()?, &command) {

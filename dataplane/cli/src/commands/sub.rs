@@ -19,6 +19,7 @@ pub(crate) mod writer;
 
 use clap::Subcommand;
 
+pub(crate) use self::halted::find_halts;
 pub(crate) use self::manage::ParkingArgs;
 pub(crate) use self::status::{statuses_of_cluster, statuses_of_writer};
 use crate::backend::BackendArgs;

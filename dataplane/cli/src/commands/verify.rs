@@ -3,7 +3,8 @@
 //! It needs only the objects and the key file, so it runs on any machine. The check itself is in
 //! `pyramid_writer::recover`.
 
-use std::path::PathBuf;
+mod after_recovery;
+
 use std::time::Duration;
 
 use pyramid_runtime::{Clock, SystemClock, duration, millis};
@@ -11,13 +12,13 @@ use pyramid_storage::ClusterId;
 use pyramid_writer::recover::{Finding, Options, RecoveryReport, Verification, VerifyOptions};
 use serde_json::{Value, json};
 
+use crate::backend::BackendArgs;
 use crate::bucket::{self, BucketArgs};
-use crate::commands::recover::{
-    abandoned_json, abandoned_lines, drain_line, end_line, stream_table, streams_json,
-};
-use crate::dev_dir::DATA_DIR;
 use crate::exit::EXIT_PROBLEMS;
 use crate::output::{Output, format_bytes, format_time, ignore_closed, known_time, pluralize};
+use crate::recovery_report::{
+    abandoned_json, abandoned_lines, drain_line, end_line, stream_table, streams_json,
+};
 
 /// The maximum number of findings, and of notes, in text output.
 const PRINTED_FINDINGS_MAX: usize = 100;
@@ -26,6 +27,7 @@ const PRINTED_FINDINGS_MAX: usize = 100;
 #[command(after_help = "\
 Examples:
   pyramid verify                               # Verify ./.pyramid, running or stopped
+  pyramid verify --after-recovery              # What is left to do?
   pyramid verify --all --object-store file:backup/objects --kek-file kek
   pyramid verify --max-staleness 30m --object-store s3://records-copy \\
     --store-region eu-central-1 --kek-file kek
@@ -36,17 +38,17 @@ chunks that were shipped within the last archive interval, which is 2 s by defau
 
 It also lists the records that recoveries have left out, until they are discarded and deleted.
 
+--after-recovery shows four things as OPEN, UNKNOWN or DONE, each with its next step: the consumers,
+the producers, the volumes of the old Writer, and the abandoned records.
+
 Exit codes:
   0   No problems were found
   1   The check could not run, for example with the wrong key file
   2   Invalid usage
-  3   Objects are damaged, missing or too old, or the bucket has several histories
+  3   Objects are damaged, missing or too old, the bucket has several histories, or a step is OPEN
+  4   With --after-recovery, no step is OPEN, but one is UNKNOWN
   74  The object store could not be read")]
 pub(crate) struct Args {
-    /// Data directory of `pyramid dev`, which has the defaults for the object store and the key file.
-    #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
-    data_dir: PathBuf,
-
     #[command(flatten)]
     bucket: BucketArgs,
 
@@ -63,6 +65,14 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DURATION",
         value_parser = duration::within(Duration::ZERO..=Duration::MAX))]
     max_staleness: Option<Duration>,
+
+    /// List what is still open after a recovery, instead of checking the objects. The connection
+    /// options select the new Writer, which knows the halted subscriptions.
+    #[arg(long, conflicts_with_all = ["all", "max_staleness"])]
+    after_recovery: bool,
+
+    #[command(flatten)]
+    backend: BackendArgs,
 }
 
 /// Verifies the objects, prints the report and returns the exit code.
@@ -70,11 +80,18 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let end_ms_min = args
         .max_staleness
         .map(|it| SystemClock.wall_ms().saturating_sub(millis(it)));
-    let bucket = args
-        .bucket
-        .with_recorded_flags(&args.data_dir)?
-        .open(&args.data_dir)
-        .await?;
+    let data_dir = args.backend.data_dir();
+    let bucket = args.bucket.with_recorded_flags(data_dir)?;
+    let bucket = bucket.open(data_dir).await?;
+    // A missing owner file is then a finding, and does not end the check.
+    let planning = Options {
+        take_over: true,
+        epoch: args.epoch,
+        ..Options::default()
+    };
+    if args.after_recovery {
+        return Box::pin(after_recovery::run(&bucket, planning, args.backend, output)).await;
+    }
     let options = VerifyOptions {
         reads_all: args.all,
         end_ms_min,
@@ -82,12 +99,6 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let cluster_id = bucket.names.cluster_id();
     let bucket = &bucket;
     let (report, verified) = bucket::with_progress(|progress| async move {
-        // A missing owner file is then a finding, and does not end the check.
-        let planning = Options {
-            take_over: true,
-            epoch: args.epoch,
-            ..Options::default()
-        };
         let recovery = bucket.plan(planning, progress).await?;
         let verified = recovery
             .verify(options)
@@ -120,7 +131,7 @@ fn to_text(report: &RecoveryReport, verified: &Verification, cluster_id: Cluster
     lines.push(drain_line(report).to_owned());
     let earliest = format_time(verified.earliest_ms);
     lines.push(format!(
-        "--until reaches back to {earliest}. Earlier times were not checked."
+        "`pyramid export --until` reaches back to {earliest}. Earlier times were not checked."
     ));
     let chunks = pluralize(verified.chunks_read, "chunk");
     let bytes = verified.bytes_read;

@@ -80,7 +80,7 @@ fn permissions_are_granted_and_revoked() {
     let output = dev.run(["stream", "permissions", "orders"]).ok();
     assert_eq!(
         output,
-        "stream orders\n  append  <none>\n  read    <none>\n  manage  <none>\n"
+        "stream orders\n  append  <none>\n  read    <none>\n  manage  <none>\n  erase   <none>\n"
     );
     let spiffe_id = "spiffe://td/ns/shop/sa/web";
     let output = dev
@@ -128,7 +128,10 @@ fn permissions_are_granted_and_revoked() {
     assert_eq!(info[0]["settings"]["chunk_bytes"], json!(4096));
 
     let error = dev.run(["stream", "grant", "orders"]).expect_failure(1);
-    assert!(error.contains("--append, --read or --manage"), "{error}");
+    assert!(
+        error.contains("--append, --read, --manage or --erase"),
+        "{error}"
+    );
     let error = dev
         .run(["stream", "grant", "orders", "--read", "https://a"])
         .expect_failure(1);

@@ -10,8 +10,8 @@ use crate::cursors::{assert_fails, cursors, stream};
 use crate::harness::{CommandOutput, DevProcess, path_str, run, shell};
 
 /// The commands on these pages are run verbatim.
-const DRILL_DOC: &str = include_str!("../../../../docs/guides/test-a-recovery.md");
-const RESTORE_DOC: &str = include_str!("../../../../docs/guides/restore-to-a-time.md");
+const DRILL_DOC: &str = include_str!("../../../../docs/guides/recover-a-writer.md");
+const RESTORE_DOC: &str = include_str!("../../../../docs/guides/restore-records.md");
 
 /// The restore drill is run with the arguments in this manifest.
 const CRON_JOB: &str = include_str!("../../../../docs/examples/restore-drill/cronjob.yaml");
@@ -75,6 +75,45 @@ fn lost_log_is_rebuilt_from_the_objects() {
         dev.run(["stream", "read", "orders"]).ok(),
         "tea\nlate\ncoffee\n"
     );
+}
+
+/// Returns the exit code of `verify --after-recovery`, and the state of each step.
+fn steps_left(dev: &DevProcess) -> (Option<i32>, String) {
+    let output = dev.run(["verify", "--after-recovery", "--output", "json"]);
+    let steps = output.stdout.lines().map(|line| {
+        let step: serde_json::Value = serde_json::from_str(line).unwrap();
+        format!("{}={}", step["subject"], step["state"]).replace('"', "")
+    });
+    (output.code, steps.collect::<Vec<_>>().join(" "))
+}
+
+#[test]
+fn steps_after_a_recovery_stay_open_until_they_are_done() {
+    let flags = ["--archive-interval", "10m", "--subscribe", "orders=1"];
+    let mut old = DevProcess::start_with(&flags);
+    old.run(["stream", "append", "orders", "tea", "--producer", "p"])
+        .ok();
+    old.run(["drain"]).ok();
+    old.run(["drain", "--undo"]).ok();
+    old.run(["stream", "append", "orders", "lost"]).ok();
+    old.signal(Signal::SIGKILL);
+    let new = old.dir.path().join("new");
+    let objects = format!("file:{}", path_str(&old.data_dir().join("objects")));
+    let key = old.data_dir().join("kek");
+    let recover = ["recover", "--take-over", "--object-store", &objects];
+    let paths = ["--data-dir", path_str(&new), "--kek-file", path_str(&key)];
+    let printed = run(old.command(recover).args(paths)).ok();
+    assert!(printed.contains("`pyramid verify --after-recovery`"));
+    let unknown = "consumers=UNKNOWN producers=OPEN old_writer=UNKNOWN abandoned_records=UNKNOWN";
+    assert_eq!(steps_left(&old), (Some(3), unknown.to_owned()));
+
+    let error = run(&mut old.dev()).expect_failure(83);
+    assert!(error.contains("has handed in 1 record "), "{error}");
+    let handed_in = "consumers=UNKNOWN producers=OPEN old_writer=DONE abandoned_records=OPEN";
+    assert_eq!(steps_left(&old), (Some(3), handed_in.to_owned()));
+    let printed = old.run(["verify", "--after-recovery"]).stdout;
+    let export = "`pyramid export orders --epoch 0 --from 1`";
+    assert!(printed.contains(export), "{printed}");
 }
 
 #[test]
@@ -217,7 +256,7 @@ fn documented_recovery_commands_work() {
 
 #[test]
 fn documented_commands_undo_a_removal_and_a_trim() {
-    let blocks = shell_blocks(RESTORE_DOC, "Restore one stream");
+    let blocks = shell_blocks(RESTORE_DOC, "Restore a stream to an earlier time");
     let [undo] = &blocks[..] else {
         panic!("expected one block")
     };
@@ -272,11 +311,8 @@ fn documented_commands_undo_a_removal_and_a_trim() {
 }
 
 #[test]
-fn future_time_restores_nothing() {
+fn future_time_exports_nothing() {
     let dev = stopped_dev();
-    delete_log(&dev.data_dir());
-    let owner = || std::fs::read(dev.objects("json").remove(0)).unwrap();
-    let before = owner();
     for (until, expected) in [
         (
             "--until=2100-01-01T00:00:00Z",
@@ -284,17 +320,9 @@ fn future_time_restores_nothing() {
         ),
         ("--until=+5s", "an age without a sign"),
     ] {
-        for [command, argument] in [
-            ["export", "orders"],
-            ["recover", "--dry-run"],
-            ["recover", "--allow-loss"],
-        ] {
-            let error = dev.run([command, argument, until]).expect_failure(2);
-            assert!(error.contains(expected), "{error}");
-        }
+        let error = dev.run(["export", "orders", until]).expect_failure(2);
+        assert!(error.contains(expected), "{error}");
     }
-    assert_eq!(owner(), before);
-    dev.run(["recover", "--until=0s"]).ok();
 }
 
 #[test]
@@ -327,6 +355,8 @@ fn drained_writer_is_moved_without_loss() {
         dev.run(["stream", "read", "orders"]).ok(),
         "tea\ncoffee\nmilk\n"
     );
+    let done = "consumers=DONE producers=DONE old_writer=DONE abandoned_records=DONE";
+    assert_eq!(steps_left(&dev), (Some(0), done.to_owned()));
 }
 
 #[test]

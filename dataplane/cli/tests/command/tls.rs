@@ -69,7 +69,7 @@ fn damaged_ca_fails_startup_with_a_hint() {
     std::fs::write(dev.data_dir().join("tls/ca/ca.key"), "no key").unwrap();
     let error = run(&mut dev.dev()).expect_failure(1);
     let hint = format!(
-        "remove {} to recreate",
+        "move {} away to recreate",
         dev.data_dir().canonicalize().unwrap().join("tls").display()
     );
     assert!(

@@ -78,7 +78,10 @@ fn intact_store_is_clean_running_or_stopped() {
         assert_eq!(found["cluster_id"], dev.startup_info["cluster_id"]);
     }
     let output = dev.run(["verify"]).ok();
-    assert!(output.contains("\n--until reaches back to 2"), "{output}");
+    assert!(
+        output.contains("\n`pyramid export --until` reaches back to 2"),
+        "{output}"
+    );
     assert!(
         output.ends_with("\nclean: all chunks were read\n"),
         "{output}"

@@ -831,9 +831,19 @@ impl AttachCall {
         loop {
             tokio::select! {
                 request = self.requests.message() => {
-                    let Ok(Some(pb::AttachRequest {
-                        message: Some(pb::attach_request::Message::Report(report)),
-                    })) = request else { return None };
+                    let report = match request.ok()??.message? {
+                        pb::attach_request::Message::Report(report) => report,
+                        pb::attach_request::Message::Hello(_) => return None,
+                        pb::attach_request::Message::CheckErasures(question) => {
+                            let state = self.shared.lock();
+                            if state.ignores_erasure_checks {
+                                continue;
+                            }
+                            let erasure_version = state.erasure_version;
+                            let check = pb::ErasureCheck { question, erasure_version };
+                            return Some(pb::attach_response::Message::Erasures(check));
+                        }
+                    };
                     self.shared.change(|state| {
                         state.report_messages += 1;
                         state.application_health = report.health();
@@ -851,13 +861,14 @@ impl AttachCall {
                         let state = self.shared.lock();
                         state.assignments.get(&self.subscription).cloned()
                     };
-                    let Some(assignment) = assignment else {
+                    let Some(mut assignment) = assignment else {
                         self.shared.change(|state| state.refused_attachments += 1);
                         let refusal = refusal(Reason::NotFound);
                         return Some(pb::attach_response::Message::Refused(refusal));
                     };
                     if self.last_sent.as_ref() != Some(&assignment) {
                         self.last_sent = Some(assignment.clone());
+                        assignment.erasure_version = self.shared.lock().erasure_version;
                         return Some(pb::attach_response::Message::Assignment(assignment));
                     }
                 }

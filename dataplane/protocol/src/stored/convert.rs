@@ -78,11 +78,13 @@ impl From<api::StreamPermissions> for stored::StreamPermissions {
             appenders,
             readers,
             managers,
+            erasers,
         } = message;
         Self {
             appenders,
             readers,
             managers,
+            erasers,
         }
     }
 }
@@ -93,11 +95,13 @@ impl From<stored::StreamPermissions> for api::StreamPermissions {
             appenders,
             readers,
             managers,
+            erasers,
         } = message;
         Self {
             appenders,
             readers,
             managers,
+            erasers,
         }
     }
 }

@@ -996,7 +996,6 @@ impl EntryGenerator {
                     epoch: model.epoch + if self.one_in(4) { 1 } else { EPOCH_STEP },
                     incarnation: vec![1; 16].into(),
                     streams: (1..=40).filter(|_| self.one_in(2)).map(uncertain).collect(),
-                    fork_index: None,
                 })
             }
             _ if model.is_drained || self.one_in(60) => Command::SetDrained(stored::SetDrained {

@@ -11,6 +11,8 @@ use pyramid_protocol::{Batch, Offset, Records};
 use crate::fixture::{
     ORDERS, START_MS, TestLog, commit, delete, epoch, id, key_stored, op, seal, trim,
 };
+use crate::shared_tree::VISITS;
+use crate::size::ERASURE_RULE_BYTES;
 use crate::{ControlOutcome, ControlRefusal, Erasures, State};
 
 /// Applies a command that must succeed, and checks that the result survives a snapshot.
@@ -22,6 +24,7 @@ fn accept(log: &mut TestLog, command: Command) {
         decoded.stream(id(ORDERS)).unwrap().erasures,
         log.orders().erasures
     );
+    assert!(decoded.erasing_streams().eq(log.state.erasing_streams()));
     assert_eq!(decoded.scrub_index(), log.state.scrub_index());
     assert_eq!(decoded.memory_bytes(), log.state.memory_bytes());
 }
@@ -84,6 +87,22 @@ fn completed(revision: u64) -> Command {
     Command::ErasureCompleted(stored::ErasureCompleted {
         stream_id: ORDERS,
         revision,
+        bucket_keeps_versions: false,
+    })
+}
+
+fn drop_rules() -> Command {
+    Command::DropErasureRules(stored::DropErasureRules { stream_id: ORDERS })
+}
+
+/// Reports that the oldest garbage is deleted.
+fn garbage_deleted(log: &TestLog) -> Command {
+    let range = log.orders().garbage[0];
+    Command::GarbageDeleted(stored::GarbageDeleted {
+        stream_id: ORDERS,
+        trimmed: range.trimmed,
+        index: range.index,
+        next_offset: range.next_offset,
     })
 }
 
@@ -116,15 +135,44 @@ fn erasures(log: &TestLog) -> &Erasures {
     log.orders().erasures.as_deref().unwrap()
 }
 
-/// Returns which of the first 50 offsets the rules select.
-fn erased(log: &TestLog) -> Vec<u64> {
+fn first_50_records() -> Batch {
     let record = |at: u8| Record {
         key: vec![at % 10].into(),
         ..Record::default()
     };
     let records: Vec<_> = (0..50).map(record).collect();
-    let batch = Batch::new(Offset::START, 0, &Records::encode(&records).unwrap());
-    let after = erasures(log).erase(&batch, |key| [key[0]; 16]).unwrap();
+    Batch::new(Offset::START, 0, &Records::encode(&records).unwrap())
+}
+
+/// Returns the number of records that a search for the first requests counts for each of them.
+fn counts(log: &TestLog, request_count: u64) -> Vec<(u64, u64)> {
+    let mut search = erasures(log).rules.search(&(0..50), request_count);
+    let batch = first_50_records();
+    search.erase(&batch, |key| [key[0]; 16]).unwrap();
+    search.into_counts().into_iter().collect()
+}
+
+/// Commits a rewrite that has erased this many records of each request.
+fn rewrite(log: &mut TestLog, counts: &[(u64, u64)]) {
+    let count = |&(request, records): &(u64, u64)| stored::ErasedCount { request, records };
+    let command = stored::ChunksReplaced {
+        is_erasure: true,
+        erased: counts.iter().map(count).collect(),
+        ..replacement(log)
+    };
+    accept(log, Command::ChunksReplaced(command));
+}
+
+fn erased_records(log: &TestLog) -> Vec<Option<u64>> {
+    let receipts = erasures(log).receipts();
+    receipts.map(|it| it.erased_records).collect()
+}
+
+/// Returns which of the first 50 offsets the rules select.
+fn erased(log: &TestLog) -> Vec<u64> {
+    let batch = first_50_records();
+    let rules = &erasures(log).rules;
+    let after = rules.erase(&batch, |key| [key[0]; 16]).unwrap();
     let records = after.unwrap_or(batch).iter().map(Result::unwrap);
     records
         .filter(|(_, it)| it.erased)
@@ -158,7 +206,10 @@ fn pass_completes_only_the_requests_before_its_start() {
     accept(&mut log, erase(30, &[], &[(3, 4)]));
     assert_eq!(hidden(&log), [true, false, true]);
     assert_eq!(log.apply_refused(start()), ControlRefusal::IndexChanged);
-    assert_invalid(&mut log, completed(1));
+    assert_eq!(
+        log.apply_refused(completed(1)),
+        ControlRefusal::IndexChanged
+    );
     assert_invalid(&mut log, scanned(1, 31));
 
     let index = log.next_id().index;
@@ -186,6 +237,8 @@ fn repair_has_its_offsets_searched_again() {
     for stale in [scanned(1, 30), completed(1)] {
         assert_eq!(log.apply_refused(stale), ControlRefusal::IndexChanged);
     }
+    assert_eq!(hidden(&log), [false, true, false]);
+    accept(&mut log, start());
     accept(&mut log, scanned(2, 20));
     accept(&mut log, completed(2));
     assert_eq!(hidden(&log), [false; 3]);
@@ -193,6 +246,130 @@ fn repair_has_its_offsets_searched_again() {
     repair(&mut log);
     assert_eq!(hidden(&log), [false, true, false]);
     assert_eq!(log.state.erasing_streams().count(), 1);
+}
+
+#[test]
+fn scan_with_a_repair_completes_no_request() {
+    let mut log = three_chunks();
+    accept(&mut log, erase(30, &[1], &[]));
+    accept(&mut log, start());
+    accept(&mut log, scanned(1, 20));
+    repair(&mut log);
+    accept(&mut log, scanned(1, 30));
+    assert_eq!(hidden(&log), [false, true, false]);
+    assert_eq!(
+        log.apply_refused(completed(1)),
+        ControlRefusal::IndexChanged
+    );
+    run_pass(&mut log);
+    assert!(!log.orders().is_erasing());
+}
+
+#[test]
+fn later_scans_neither_wait_for_the_oldest_pass_nor_delay_it() {
+    let mut log = three_chunks();
+    let mut oldest_index = None;
+    for key in 1..=4 {
+        accept(&mut log, erase(30, &[key], &[]));
+        accept(&mut log, start());
+        oldest_index.get_or_insert(log.next_id().index);
+        accept(&mut log, scanned(key.into(), 30));
+        assert_eq!(hidden(&log), [false; 3]);
+        assert_eq!(log.state.scrub_index(), oldest_index);
+    }
+    assert_eq!(
+        log.apply_refused(completed(4)),
+        ControlRefusal::IndexChanged
+    );
+    for (revision, pending_count) in [(1, 3), (4, 0)] {
+        accept(&mut log, completed(revision));
+        assert_eq!(erasures(&log).pending_count(), pending_count);
+    }
+}
+
+#[test]
+fn record_counts_for_the_oldest_request_that_selects_it() {
+    let mut log = three_chunks();
+    accept(&mut log, erase(12, &[1], &[(4, 6)]));
+    accept(&mut log, erase(30, &[1, 5], &[]));
+    accept(&mut log, erase(30, &[], &[(0, 16), (10, 18)]));
+    accept(&mut log, erase(30, &[1], &[(2, 3)]));
+    assert_eq!(counts(&log, 2), [(1, 4), (2, 3)]);
+    assert_eq!(counts(&log, u64::MAX), [(1, 4), (2, 3), (3, 13)]);
+    assert_eq!(erased(&log).len(), 4 + 3 + 13);
+}
+
+#[test]
+fn count_is_the_sum_of_the_rewrites_unless_a_repair_voids_it() {
+    let mut log = three_chunks();
+    accept(&mut log, erase(30, &[1], &[]));
+    accept(&mut log, erase(30, &[2], &[]));
+    rewrite(&mut log, &[(1, 2)]);
+    rewrite(&mut log, &[(1, 3)]);
+    run_pass(&mut log);
+    accept(&mut log, erase(30, &[3], &[]));
+    repair(&mut log);
+    accept(&mut log, erase(30, &[4], &[]));
+    rewrite(&mut log, &[(1, 1), (3, 1), (4, 7)]);
+    run_pass(&mut log);
+    assert_eq!(erased_records(&log), [Some(5), Some(0), None, Some(7)]);
+}
+
+#[test]
+fn only_the_same_request_is_a_repetition() {
+    let mut log = three_chunks();
+    accept(&mut log, erase(30, &[1], &[]));
+    let id = log.next_id().index;
+    accept(&mut log, erase(30, &[2], &[]));
+    let of_another = stored::Erase {
+        requester: "another".into(),
+        ..request(30, &[2], &[])
+    };
+    let commands = [request(30, &[2], &[]), request(30, &[1], &[]), of_another];
+    let repeated = commands.map(|it| erasures(&log).repeated_by(&it));
+    assert_eq!(repeated, [Some(id), None, None]);
+    assert_eq!(erasures(&log).newest_id(), id);
+}
+
+/// Returns a stream with this many pending requests, each for 100 keys and 100 ranges of its own.
+fn with_requests(count: u64) -> TestLog {
+    let mut log = TestLog::with_orders(0);
+    for number in 0..count {
+        log.appended(op(ORDERS, 200));
+        let base = number * 200;
+        let ranges: Vec<_> = (0..100)
+            .map(|it| (base + 2 * it, base + 2 * it + 1))
+            .collect();
+        let digest = |it: u64| u128::from(base + it).to_le_bytes().to_vec().into();
+        let erase = stored::Erase {
+            key_digests: (0..100).map(digest).collect(),
+            ..request(base + 200, &[], &ranges)
+        };
+        log.control(Command::Erase(erase)).command_result().unwrap();
+    }
+    log
+}
+
+#[test]
+fn work_grows_at_most_with_the_logarithm_of_the_rules() {
+    let visits = |request_count| {
+        let mut log = with_requests(request_count);
+        let end = request_count * 200;
+        let before = VISITS.get();
+        // The range covers all earlier ones.
+        let command = request(end, &[1, 100, 200], &[(0, end)]);
+        assert_eq!(erasures(&log).repeated_by(&command), None);
+        assert!(erasures(&log).unscanned_count() > 0);
+        for command in [Command::Erase(command), start(), scanned(1, 0)] {
+            log.control(command).command_result().unwrap();
+        }
+        assert!(log.orders().has_hidden_records(&(end - 1..end)));
+        assert_eq!(erased(&log).len(), 50);
+        VISITS.get() - before
+    };
+    // A visit to all keys or ranges of the larger stream would add 320 or more.
+    let [small, large] = [2, 100].map(visits);
+    assert!(large <= 2 * small && small < 250, "{small}, {large}");
 }
 
 #[test]
@@ -249,13 +426,69 @@ fn partly_trimmed_chunk_is_hidden_and_can_be_rewritten() {
 }
 
 #[test]
-fn rules_are_forgotten_only_below_the_oldest_chunk() {
+fn rules_go_once_their_chunks_are_deleted() {
     let mut log = three_chunks();
-    accept(&mut log, erase(10, &[1], &[]));
-    accept(&mut log, erase(13, &[2], &[(8, 11)]));
+    accept(&mut log, erase(10, &[1], &[(3, 10)]));
+    accept(&mut log, erase(11, &[2], &[(9, 11)]));
     accept(&mut log, trim(ORDERS, 15));
     run_pass(&mut log);
-    assert_eq!(erased(&log), [2, 10, 12]);
+    assert_eq!(
+        log.apply_refused(drop_rules()),
+        ControlRefusal::IndexChanged
+    );
+    let deleted = garbage_deleted(&log);
+    accept(&mut log, deleted);
+    assert_eq!(log.state.erasing_streams().count(), 1);
+    let bytes = log.state.memory_bytes();
+    accept(&mut log, drop_rules());
+    assert_eq!(erased(&log), [2, 9, 10]);
+    assert_eq!(log.state.memory_bytes(), bytes - 2 * ERASURE_RULE_BYTES);
+    assert_eq!(log.state.erasing_streams().count(), 0);
+}
+
+#[test]
+fn rules_outlast_their_request_and_go_in_bounded_steps() {
+    let mut log = three_chunks();
+    accept(&mut log, trim(ORDERS, 30));
+    let deleted = garbage_deleted(&log);
+    accept(&mut log, deleted);
+    let digest = |it: usize| (it as u128).to_le_bytes().to_vec().into();
+    let full = stored::Erase {
+        key_digests: (0..ERASURE_SELECTORS_MAX).map(digest).collect(),
+        ..request(30, &[], &[])
+    };
+    accept(&mut log, Command::Erase(full));
+    accept(&mut log, erase(30, &[], &[(29, 30)]));
+    assert_eq!(
+        log.apply_refused(drop_rules()),
+        ControlRefusal::IndexChanged
+    );
+    run_pass(&mut log);
+    for left in [1, 0] {
+        accept(&mut log, drop_rules());
+        assert_eq!(erasures(&log).rules.count(), left);
+    }
+}
+
+#[test]
+fn adopted_receipt_keeps_its_fields_and_invents_no_count() {
+    let mut log = three_chunks();
+    let mut newest = log.clone();
+    let first = stored::Erase {
+        requester: "privacy".into(),
+        bucket_keeps_versions: true,
+        ..request(30, &[1], &[])
+    };
+    accept(&mut newest, Command::Erase(first));
+    rewrite(&mut newest, &[(1, 3)]);
+    run_pass(&mut newest);
+    accept(&mut newest, erase(30, &[2], &[]));
+    log.state.adopt_erasures(&newest.state);
+    rewrite(&mut log, &[(2, 6)]);
+    run_pass(&mut log);
+    assert_eq!(erased_records(&log), [Some(3), None]);
+    let first = erasures(&log).receipts().next().unwrap();
+    assert!(first.requester == "privacy" && first.bucket_keeps_versions);
 }
 
 #[test]
@@ -273,7 +506,8 @@ fn recovery_adopts_erasures_only_for_shared_records() {
         assert!(log.state.adopt_erasures(&newest.state).is_empty());
         assert_eq!(erased(&log), [1, 11, 21, 29]);
         assert_eq!(hidden(&log), [true; 3]);
-        assert_eq!(erasures(&log).pending, erasures(&newest).pending);
+        assert_eq!(erasures(&log).pending_count(), 1);
+        assert_eq!(erasures(&log).newest_id(), erasures(&newest).newest_id());
     }
 }
 
@@ -328,7 +562,10 @@ fn receipts_are_limited_but_their_rules_stay() {
 #[test]
 fn erasures_are_charged_until_their_stream_is_deleted() {
     let mut log = three_chunks();
-    let command = erase(30, &[1, 2], &[(3, 4)]);
+    let command = Command::Erase(stored::Erase {
+        requester: "privacy".into(),
+        ..request(30, &[1, 2], &[(3, 4)])
+    });
     let tenant = log.state.growth_tenant(&command).unwrap();
     let expected = log.state.tenant_bytes(&tenant) + log.state.growth_bytes(&command);
     accept(&mut log, command);
@@ -343,9 +580,9 @@ fn image_with_inconsistent_erasures_is_refused() {
     accept(&mut log, erase(30, &[1], &[(3, 4), (6, 7)]));
     accept(&mut log, start());
     let damages: [fn(&mut stored::Erasures); 3] = [
-        |it| it.pending.clear(),
-        |it| it.enforced.as_mut().unwrap().keys.truncate(23),
-        |it| it.enforced.as_mut().unwrap().ranges.reverse(),
+        |it| it.receipts.push(it.receipts[0].clone()),
+        |it| it.keys.truncate(31),
+        |it| it.ranges = [&it.ranges[24..], &it.ranges[..24]].concat().into(),
     ];
     for damage in damages {
         let mut image = log.state.to_image();

@@ -226,6 +226,12 @@ pub trait ObjectStore: fmt::Debug + Send + Sync + 'static {
         range: Range<u64>,
         lifetime: Duration,
     ) -> Result<String, Error>;
+
+    /// Returns whether a response to a put has shown that the store keeps deleted objects as old
+    /// versions. Not every store shows that.
+    fn keeps_versions(&self) -> bool {
+        false
+    }
 }
 
 /// Returns the part of `bytes` within `range`, with the semantics of [`ObjectStore::get`].

@@ -85,6 +85,11 @@ pub(super) trait Service: Send + Sync + 'static {
 
     /// Returns the version on which a put can be conditional.
     fn version(meta: &ObjectMeta) -> Option<&str>;
+
+    /// See [`ObjectStore::keeps_versions`]. Google returns a generation in every bucket.
+    fn keeps_versions(&self) -> bool {
+        false
+    }
 }
 
 /// An object store in a bucket of the service `S`.
@@ -293,6 +298,10 @@ impl<S: Service> CloudStore<S> {
 
 #[async_trait]
 impl<S: Service> ObjectStore for CloudStore<S> {
+    fn keeps_versions(&self) -> bool {
+        self.service.keeps_versions()
+    }
+
     async fn put(&self, key: &ObjectKey, bytes: Bytes, on: Condition) -> Result<Version, Error> {
         let put = async {
             let client = self.client().await?;

@@ -123,4 +123,8 @@ impl<L: StoreLayer> ObjectStore for L {
         })
         .await
     }
+
+    fn keeps_versions(&self) -> bool {
+        self.inner().keeps_versions()
+    }
 }

@@ -74,6 +74,11 @@ impl MemoryStore {
         self.faults.lock().slow_puts = Some((suffix, time));
     }
 
+    /// Makes the store report that it keeps old versions, until the faults are cleared.
+    pub fn report_versions(&self) {
+        self.faults.lock().reports_versions = true;
+    }
+
     /// Removes a stored object to simulate data loss.
     pub fn lose(&self, key: &ObjectKey) {
         self.content.lock().objects.remove(key);
@@ -202,6 +207,10 @@ fn inject_after_call<T>(
 
 #[async_trait]
 impl ObjectStore for MemoryStore {
+    fn keeps_versions(&self) -> bool {
+        self.faults.lock().reports_versions
+    }
+
     async fn put(
         &self,
         key: &ObjectKey,
@@ -393,6 +402,7 @@ struct Faults {
     slow_put_starts: Vec<Instant>,
     /// The object that cannot be deleted.
     locked: Option<ObjectKey>,
+    reports_versions: bool,
     injected: u64,
     calls: u64,
 }

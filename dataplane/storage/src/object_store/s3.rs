@@ -74,8 +74,8 @@ pub struct S3Store {
     has_tls: bool,
     credentials: credentials::CredentialSource,
     clock: Arc<dyn Clock>,
-    /// Whether the versioning warning has been logged.
-    has_logged_versioning: AtomicBool,
+    /// Whether a put has returned a version id.
+    is_versioned: AtomicBool,
     /// Whether the error about a lifecycle rule has been logged.
     has_logged_expiration: AtomicBool,
 }
@@ -106,7 +106,7 @@ impl S3Store {
             has_tls: settings.endpoint.as_ref().is_none_or(Endpoint::is_https),
             credentials,
             clock: Arc::new(SystemClock),
-            has_logged_versioning: AtomicBool::new(false),
+            is_versioned: AtomicBool::new(false),
             has_logged_expiration: AtomicBool::new(false),
         })
     }
@@ -258,7 +258,7 @@ impl S3Store {
     fn warn_if_versioned(&self, version_id: Option<&str>) {
         // Objects have the version "null" if versioning is suspended.
         let is_versioned = version_id.is_some_and(|id| id != "null");
-        if is_versioned && !self.has_logged_versioning.swap(true, Ordering::Relaxed) {
+        if is_versioned && !self.is_versioned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 bucket = %self.bucket,
                 "the bucket may be versioned, because an upload returned a version id; if it is, \
@@ -299,6 +299,10 @@ fn error_status<T, E>(result: Option<&Result<T, SdkError<E, HttpResponse>>>) -> 
 
 #[async_trait]
 impl ObjectStore for S3Store {
+    fn keeps_versions(&self) -> bool {
+        self.is_versioned.load(Ordering::Relaxed)
+    }
+
     async fn put(
         &self,
         key: &ObjectKey,

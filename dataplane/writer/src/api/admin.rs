@@ -58,9 +58,8 @@ pub enum BootstrapKind {
     Adopt(u64),
     /// The cluster already exists, and the replica recovers its data from the object store.
     Recover(recover::Options),
-    /// The replica has survived the majority of this epoch, or is a single one that was refused. It
-    /// continues alone in the next epoch.
-    Survive { epoch: u64, allow_loss: bool },
+    /// The replica has survived the majority of this epoch, and continues alone in the next one.
+    Survive { epoch: u64 },
 }
 
 /// The id of the node that bootstraps a cluster.
@@ -211,7 +210,6 @@ impl Admin for AdminService {
             from_chunks,
             release_streams,
             declared_epoch,
-            until_ms: None,
             epoch,
             drain: drain.map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?,
         };
@@ -616,12 +614,8 @@ impl Admin for AdminService {
         &self,
         request: Request<pb::ContinueFromSurvivorRequest>,
     ) -> Result<Response<pb::ContinueFromSurvivorResponse>, Status> {
-        let pb::ContinueFromSurvivorRequest {
-            cluster_id,
-            epoch,
-            allow_loss,
-        } = request.into_inner();
-        self.request_bootstrap(&cluster_id, BootstrapKind::Survive { epoch, allow_loss })
+        let pb::ContinueFromSurvivorRequest { cluster_id, epoch } = request.into_inner();
+        self.request_bootstrap(&cluster_id, BootstrapKind::Survive { epoch })
             .await?;
         Ok(Response::new(pb::ContinueFromSurvivorResponse {}))
     }
@@ -797,6 +791,7 @@ async fn put_stream(
     check_identities("appenders", &permissions.appenders)?;
     check_identities("readers", &permissions.readers)?;
     check_identities("managers", &permissions.managers)?;
+    check_identities("erasers", &permissions.erasers)?;
     let declared = parse_object(declared)?;
     let mut created = false;
     let mut attempts = 0;

@@ -147,6 +147,21 @@ impl AttachCall {
                 Ok(Ok(Some(request))) => {
                     self.last_message_at = Instant::now();
                     let entries = request_entries(&request.message);
+                    if let Some(attach_request::Message::CheckErasures(question)) =
+                        request.message.message
+                        && let Some(pusher) = &self.attached
+                    {
+                        drop(request.memory);
+                        match pusher
+                            .check_erasures(&self.member, &self.caller, question)
+                            .await
+                        {
+                            Some(check) => {
+                                return Ok(Some(attach_response::Message::Erasures(check)));
+                            }
+                            None => continue,
+                        }
+                    }
                     self.handle(request.message)?;
                     // The turn follows the work, so that no decoded request waits in memory.
                     drop(request.memory);
@@ -176,10 +191,8 @@ impl AttachCall {
                 "the hello message may be sent only once",
             )),
             // A newer pusher may send messages that this version does not know.
-            (None, Some(_)) => Ok(()),
-            (Some(attach_request::Message::Report(_)) | None, None) => {
-                Err(refusals::bad_request("the first message must be a hello"))
-            }
+            (_, Some(_)) => Ok(()),
+            (_, None) => Err(refusals::bad_request("the first message must be a hello")),
         }
     }
 
@@ -213,7 +226,7 @@ fn request_entries(request: &pb::AttachRequest) -> usize {
     match &request.message {
         Some(attach_request::Message::Hello(hello)) => hello.leases.len(),
         Some(attach_request::Message::Report(report)) => report.streams.len(),
-        None => 0,
+        Some(attach_request::Message::CheckErasures(_)) | None => 0,
     }
 }
 
@@ -278,6 +291,22 @@ impl AttachedPusher {
         Ok(Some(attach_response::Message::Leases(pb::Leases {
             streams,
         })))
+    }
+
+    /// Returns `None` if another replica may lead, and may thus have acknowledged a later erasure.
+    async fn check_erasures(
+        &self,
+        member: &Member,
+        caller: &Caller,
+        question: u64,
+    ) -> Option<pb::ErasureCheck> {
+        Box::pin(member.ensure_leader()).await.ok()?;
+        pass_turn_if_large(member, caller, self.declared.streams.len()).await;
+        let version = |state: &State| erasure_version(state, caller, &self.declared);
+        Some(pb::ErasureCheck {
+            question,
+            erasure_version: member.view.read(|state, _| version(state)),
+        })
     }
 
     /// Reads the subscription again, and returns its [`base_assignment`].
@@ -404,6 +433,15 @@ fn readable_stream<'a>(
     caller.can_read(stream).then_some(&**stream)
 }
 
+/// Returns a number that changes with each erasure in a stream that the caller is delivering.
+fn erasure_version(state: &State, caller: &Caller, declared: &stored::Subscription) -> u64 {
+    let names = declared.streams.iter();
+    names
+        .filter_map(|name| readable_stream(state, caller, name)?.erasures.as_ref())
+        .map(|erasures| erasures.newest_id())
+        .fold(0, u64::wrapping_add)
+}
+
 /// Returns the part of an assignment that depends only on the configuration. It lists the first
 /// shard of each stream.
 fn base_assignment(
@@ -444,6 +482,7 @@ fn base_assignment(
         retry_token: declared.retry_token.clone(),
         parking: declared.parking.clone().map(Into::into),
         epoch: state.epoch(),
+        erasure_version: erasure_version(state, caller, declared),
     }
 }
 

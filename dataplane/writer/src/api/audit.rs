@@ -16,6 +16,7 @@ use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal};
 use pyramid_runtime::audit::{AuditLog, Event, Outcome};
 use pyramid_runtime::net::{Accept, AcceptedConnection, Peer};
 use pyramid_runtime::text::truncate;
+use sha2::{Digest as _, Sha256};
 use tonic::Request;
 
 use crate::log::raft::RaftPort;
@@ -27,8 +28,8 @@ const READ: &str = "Writer/Read";
 const WATCH: &str = "Writer/Watch";
 const ATTACH: &str = "Writer/Attach";
 
-/// The number of first reads and appends that a connection remembers, in 8 bytes each. Further
-/// streams are logged for each call.
+/// The number of first reads, appends and stored positions that a connection remembers, in 8 bytes
+/// each. Further streams are logged for each call.
 const USES_MAX: usize = 2 * SUBSCRIPTION_STREAMS_MAX;
 
 /// The number of those that the charge of the connection itself covers.
@@ -47,10 +48,32 @@ struct Connection {
 
 #[derive(Default)]
 struct StreamUses {
-    /// The sorted ids of the streams that were used, shifted by one bit that is set for appends.
+    /// The sorted values of [`StreamUse::key`].
     keys: Vec<u64>,
     /// The charge for each doubling of `keys` beyond [`INCLUDED_USES_MAX`].
     reservations: Vec<MemoryReservation>,
+}
+
+/// What a connection has done with a stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamUse {
+    Read,
+    Append,
+    Store,
+}
+
+impl StreamUse {
+    /// Combines the use with the id of a stream, or with a [`position_id`].
+    fn key(self, id: u64) -> u64 {
+        (id << 2) | self as u64
+    }
+}
+
+/// Identifies the subscription and the stream of an event.
+fn position_id(event: &Event) -> u64 {
+    let names = [&event.subscription, &event.stream].map(|it| it.as_deref().unwrap_or_default());
+    let digest = Sha256::digest(names.join("\0"));
+    digest.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// A change that is logged when this value is dropped. A client that cancels its call does not stop a
@@ -110,8 +133,8 @@ impl ConnectionAudit {
     }
 
     /// Remembers the use of a stream if the tenant has the memory, and returns whether it is new.
-    fn insert_use(&self, stream_id: u64, is_append: bool) -> bool {
-        let key = (stream_id << 1) | u64::from(is_append);
+    fn insert_use(&self, id: u64, kind: StreamUse) -> bool {
+        let key = kind.key(id);
         let mut uses = self.0.uses.lock();
         let Err(index) = uses.keys.binary_search(&key) else {
             return false;
@@ -121,7 +144,11 @@ impl ConnectionAudit {
             return true;
         }
         if len >= INCLUDED_USES_MAX && len.is_power_of_two() {
-            let pool = if is_append { Pool::Calls } else { Pool::Reads };
+            let pool = if kind == StreamUse::Read {
+                Pool::Reads
+            } else {
+                Pool::Calls
+            };
             let Ok(reservation) = self.0.account.reserve(pool, len * size_of::<u64>()) else {
                 return true;
             };
@@ -132,9 +159,19 @@ impl ConnectionAudit {
         true
     }
 
+    /// Returns whether the connection has stored a position of the event's subscription and stream.
+    pub(super) fn has_stored(&self, event: &Event) -> bool {
+        let key = StreamUse::Store.key(position_id(event));
+        self.0.uses.lock().keys.binary_search(&key).is_ok()
+    }
+
+    pub(super) fn remember_store(&self, event: &Event) {
+        self.insert_use(position_id(event), StreamUse::Store);
+    }
+
     /// Logs the connection's first append to a stream. A session calls this once for each stream.
     pub(super) fn append_allowed(&self, stream: &str, stream_id: u64) {
-        if self.insert_use(stream_id, true) {
+        if self.insert_use(stream_id, StreamUse::Append) {
             self.record(&Event::new(APPEND).stream(stream));
         }
     }
@@ -157,7 +194,7 @@ impl ConnectionAudit {
                 self.refused(event(), refusal.reason());
             } else if let Some(Item::Start(start)) = &response.item
                 && let Some(position) = start.position
-                && self.insert_use(position.stream_id, false)
+                && self.insert_use(position.stream_id, StreamUse::Read)
             {
                 self.record(&event().detail("offset", position.offset));
             }
@@ -186,12 +223,17 @@ impl ConnectionAudit {
                     self.refused(Event::new(ATTACH).stream(&hidden.stream), Reason::NotFound);
                 }
             }
-            Some(Message::Leases(_)) | None => {}
+            Some(Message::Leases(_) | Message::Erasures(_)) | None => {}
         }
     }
 }
 
 impl PendingChange {
+    /// Changes the arguments that [`Self::finish`] logs.
+    pub(super) fn replace(&mut self, event: Event) {
+        self.event.details = event.details;
+    }
+
     /// Logs the outcome. The message of a refusal is left out, because it can quote the request.
     pub(super) fn finish(mut self, refusal: Option<&Refusal>) {
         self.event.refusal = refusal.map(|it| it.reason().as_str_name());
@@ -259,9 +301,9 @@ mod tests {
         for (pool_bytes, count) in [(1 << 20, USES_MAX), (1_000, INCLUDED_USES_MAX)] {
             let (audit, memory) = connect(AuditLog::default(), pool_bytes);
             let last = count as u64;
-            assert!((1..=last + 1).all(|id| audit.insert_use(id, false)));
-            assert!(!audit.insert_use(last, false));
-            assert!(audit.insert_use(last + 1, false));
+            assert!((1..=last + 1).all(|id| audit.insert_use(id, StreamUse::Read)));
+            assert!(!audit.insert_use(last, StreamUse::Read));
+            assert!(audit.insert_use(last + 1, StreamUse::Read));
             assert_eq!(memory.used(Pool::Reads).0, 8 * (count - INCLUDED_USES_MAX));
             drop(audit);
             assert_eq!(memory.used(Pool::Reads).0, 0);

@@ -7,21 +7,30 @@
 use pyramid_protocol::pb::v1::admin_server::Admin;
 use pyramid_protocol::pb::v1::change_cursors_request::Change as CursorChange;
 use pyramid_protocol::pb::v1::writer_server::Writer;
-use pyramid_protocol::pb::v1::{self as pb, Refusal};
+use pyramid_protocol::pb::v1::{self as pb, Effect, Refusal};
 use pyramid_runtime::audit::Event;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::Rule::{Change, PerItem, Query, Unaudited};
+use self::Rule::{Change, Detailed, FirstStore, PerItem, Query, Unaudited};
 use crate::api::audit::ConnectionAudit;
 use crate::api::erase::check_reason;
 
 /// A service whose calls are audited.
 pub(super) struct Audited<S>(pub(super) S);
 
-/// When a call gets a line.
-enum Rule {
+/// When a call with the response `T` gets a line.
+enum Rule<T> {
     /// Every call does, because a manager or an administrator asks for a change.
     Change(Event),
+    /// Every call does. The `full` line can be long, so a call without an effect gets the `brief` one.
+    Detailed {
+        brief: Event,
+        full: Box<Event>,
+        with_response: fn(Event, &T) -> Event,
+    },
+    /// Every call does until the connection has stored a position of this subscription and stream.
+    /// After that, a denied call does.
+    FirstStore(Event),
     /// A denied call does.
     Query(Event),
     /// The call has many messages or items, which its handler passes to the [`ConnectionAudit`].
@@ -30,24 +39,50 @@ enum Rule {
     Unaudited,
 }
 
-impl Rule {
-    async fn apply<T>(
+impl<T> Rule<T> {
+    async fn apply(
         self,
         audit: ConnectionAudit,
-        call: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        match self {
-            Change(event) => {
-                let pending = audit.start_change(event);
-                let result = call.await;
-                pending.finish(result.as_ref().err().map(Refusal::from_status).as_ref());
-                result
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<Response<T>, Status> {
+        let mut pending = match &self {
+            Change(event) => Some(audit.start_change(event.clone())),
+            Detailed { full, .. } => Some(audit.start_change(Event::clone(full))),
+            FirstStore(event) if !audit.has_stored(event) => {
+                Some(audit.start_change(event.clone()))
             }
-            Query(event) => call
-                .await
-                .inspect_err(|status| audit.refused(event, Refusal::from_status(status).reason())),
-            PerItem | Unaudited => call.await,
+            FirstStore(_) | Query(_) | PerItem | Unaudited => None,
+        };
+        let result = call.await;
+        let refusal = result.as_ref().err().map(Refusal::from_status);
+        match (self, &mut pending, &result, &refusal) {
+            (
+                Detailed {
+                    full,
+                    with_response,
+                    ..
+                },
+                Some(pending),
+                Ok(response),
+                _,
+            ) => {
+                pending.replace(with_response(*full, response.get_ref()));
+            }
+            (Detailed { brief, .. }, Some(pending), _, Some(it))
+                if it.effect() == Effect::NoEffect =>
+            {
+                pending.replace(brief);
+            }
+            (FirstStore(event), Some(_), Ok(_), _) => audit.remember_store(&event),
+            (FirstStore(event) | Query(event), None, _, Some(it)) => {
+                audit.refused(event, it.reason())
+            }
+            _ => {}
         }
+        if let Some(pending) = pending {
+            pending.finish(refusal.as_ref());
+        }
+        result
     }
 }
 
@@ -75,7 +110,11 @@ macro_rules! audited {
 }
 
 /// Evaluates a row, and gives its closure the types of its arguments.
-fn rule_for<T>(request: &T, action: &'static str, row: impl FnOnce(&T, Event) -> Rule) -> Rule {
+fn rule_for<T, R>(
+    request: &T,
+    action: &'static str,
+    row: impl FnOnce(&T, Event) -> Rule<R>,
+) -> Rule<R> {
     row(request, Event::new(action))
 }
 
@@ -90,7 +129,7 @@ audited! {
     Trim: trim(pb::TrimRequest) -> pb::TrimResponse =
         |it, event| Change(event.stream(&it.stream).detail("first_offset", it.first_offset));
     Erase: erase(pb::EraseRequest) -> pb::EraseResponse =
-        |it, event| Change(with_erasure(event, it));
+        |it, event| erasure_rule(event, it);
     Seal: seal(pb::SealRequest) -> pb::SealResponse = |it, event| Change(event.stream(&it.stream));
     AcceptLoss: accept_loss(pb::AcceptLossRequest) -> pb::AcceptLossResponse =
         |it, event| Change(event.stream(&it.stream).detail("lost_records", it.lost_records));
@@ -106,7 +145,7 @@ audited! {
     GetPosition: get_position(pb::GetPositionRequest) -> pb::GetPositionResponse =
         |it, event| Query(event.stream(&it.stream).subscription(&it.subscription));
     StorePosition: store_position(pb::StorePositionRequest) -> pb::StorePositionResponse =
-        |it, event| Query(event.stream(&it.stream).subscription(&it.subscription));
+        |it, event| FirstStore(with_position(event, it));
     InitProducer: init_producer(pb::InitProducerRequest) -> pb::InitProducerResponse =
         |it, event| Query(event.stream(&it.stream));
     ListCursors: list_cursors(pb::ListCursorsRequest) -> pb::ListCursorsResponse =
@@ -148,7 +187,7 @@ audited! {
         |it, event| Change(with_recovery(event, it));
     ContinueFromSurvivor: continue_from_survivor(pb::ContinueFromSurvivorRequest)
         -> pb::ContinueFromSurvivorResponse =
-        |it, event| Change(event.detail("epoch", it.epoch).detail("allow_loss", it.allow_loss));
+        |it, event| Change(event.detail("epoch", it.epoch));
     SetDrained: set_drained(pb::SetDrainedRequest) -> pb::SetDrainedResponse =
         |it, event| Change(event.detail("drained", it.drained));
     EndRecoveryWindow: end_recovery_window(pb::EndRecoveryWindowRequest)
@@ -193,6 +232,7 @@ pub(super) fn stream_event(put: &pb::PutStream) -> Event {
         .detail("appenders", &permissions.appenders)
         .detail("readers", &permissions.readers)
         .detail("managers", &permissions.managers)
+        .detail("erasers", &permissions.erasers)
         .detail("retention_ms", settings.retention_ms)
         .detail("retention_bytes", settings.retention_bytes)
 }
@@ -209,7 +249,7 @@ pub(super) fn subscription_event(put: &pb::PutSubscription) -> Event {
 }
 
 /// Only counts the keys, because the log would otherwise keep what is erased.
-fn with_erasure(event: Event, request: &pb::EraseRequest) -> Event {
+fn erasure_rule(event: Event, request: &pb::EraseRequest) -> Rule<pb::EraseResponse> {
     // An invalid reason may contain a key.
     let reason = check_reason(request).map_or("", |()| request.reason.as_str());
     let offset_count = request
@@ -217,12 +257,28 @@ fn with_erasure(event: Event, request: &pb::EraseRequest) -> Event {
         .iter()
         .map(|it| it.next_offset.saturating_sub(it.base_offset))
         .fold(0, u64::saturating_add);
-    event
+    let brief = event
         .stream(&request.stream)
         .text("reason", reason)
         .detail("keys", request.keys.len())
         .detail("offsets", offset_count)
-        .optional("end", request.end.map(|it| it.offset))
+        .optional("end", request.end.map(|it| it.offset));
+    let ranges = request.ranges.iter();
+    let ranges: Vec<_> = ranges.map(|it| it.base_offset..it.next_offset).collect();
+    Detailed {
+        full: Box::new(brief.clone().detail("ranges", ranges)),
+        brief,
+        with_response: |event, response| event.detail("id", response.id),
+    }
+}
+
+fn with_position(event: Event, request: &pb::StorePositionRequest) -> Event {
+    event
+        .stream(&request.stream)
+        .subscription(&request.subscription)
+        .optional("shard", request.shard.map(|it| it.index))
+        .optional("base", request.base.map(|it| it.offset))
+        .optional("next", request.next.map(|it| it.offset))
 }
 
 fn with_producers(event: Event, request: Option<&pb::RemoveProducersRequest>) -> Event {

@@ -5,22 +5,15 @@ use std::collections::BTreeSet;
 use pyramid_protocol::limits::CONDITION_KEYS_MAX;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_protocol::{Position, Records, StreamId};
+use pyramid_protocol::{Position, Records};
 use pyramid_state::{AppendRefusal, State, Stream};
 
-use crate::api::streams::existing_stream;
 use crate::log::appender::Condition;
-use crate::member::{Member, refusals};
+use crate::member::refusals;
 use crate::permissions::{Caller, Permission};
 
-/// Returns the condition of an append to the stream `stream_id`, if it has one.
-pub(super) fn parse_condition(
-    member: &Member,
-    caller: &Caller,
-    stream_id: StreamId,
-    request: &pb::AppendRequest,
-    records: Option<&Records>,
-) -> Result<Option<Condition>, Refusal> {
+/// Returns the position of an append's condition, if it has one.
+pub(super) fn parse_since(request: &pb::AppendRequest) -> Result<Option<Position>, Refusal> {
     let Some(since) = request.unchanged_since else {
         return Ok(None);
     };
@@ -32,29 +25,32 @@ pub(super) fn parse_condition(
              cursor; send only one of them",
         ));
     }
-    let since = Position::try_from(since)
-        .map_err(|error| refusals::bad_request(format!("unchanged_since has an {error}")))?;
-    let keys = distinct_keys(records)?;
-    if since.stream_id != stream_id {
-        return Err(refusals::stream_recreated(&request.stream, stream_id.get()));
-    }
-    let since = member.view.read(|state, _| {
-        let stream = existing_stream(state, caller, &request.stream, stream_id)?;
-        // The response reveals whether the stream has a key, and at which offset.
-        caller
-            .check(Permission::Read, stream)
-            .map_err(|mut refusal| {
-                if refusal.reason() == Reason::Denied {
-                    refusal.message += ", which a condition on keys needs; add it to the readers";
-                }
-                refusal
-            })?;
-        in_current_epoch("unchanged_since", since, stream, state)
-    })?;
-    Ok(Some(Condition::new(since, keys)))
+    Position::try_from(since)
+        .map(Some)
+        .map_err(|error| refusals::bad_request(format!("unchanged_since has an {error}")))
 }
 
-fn distinct_keys(records: Option<&Records>) -> Result<BTreeSet<&[u8]>, Refusal> {
+/// Checks that the caller may have a condition at `since`, and returns that in the current epoch.
+pub(super) fn check_since(
+    since: Position,
+    caller: &Caller,
+    stream: &Stream,
+    state: &State,
+) -> Result<Position, Refusal> {
+    // The response reveals whether the stream has a key, and at which offset.
+    caller
+        .check(Permission::Read, stream)
+        .map_err(|mut refusal| {
+            if refusal.reason() == Reason::Denied {
+                refusal.message += ", which a condition on keys needs; add it to the readers";
+            }
+            refusal
+        })?;
+    in_current_epoch("unchanged_since", since, stream, state)
+}
+
+/// Returns the condition that no record from `since` on has one of the keys of `records`.
+pub(super) fn on_keys(since: Position, records: Option<&Records>) -> Result<Condition, Refusal> {
     let mut keys = BTreeSet::new();
     for (record, key) in records.into_iter().flat_map(Records::keys).enumerate() {
         if key.is_empty() {
@@ -71,7 +67,7 @@ fn distinct_keys(records: Option<&Records>) -> Result<BTreeSet<&[u8]>, Refusal> 
             )));
         }
     }
-    Ok(keys)
+    Ok(Condition::new(since, keys))
 }
 
 /// Returns the same place in the Writer's epoch, or refuses a position that is not in the stream.

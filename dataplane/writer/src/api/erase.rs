@@ -43,7 +43,7 @@ pub(super) async fn erase(
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
     let stream_id = request.end.map(|end| end.stream_id);
-    let stream = resolve(member, caller, Permission::Manage, &name, stream_id)?;
+    let stream = resolve(member, caller, Permission::Erase, &name, stream_id)?;
     let end = parse_end(request.end)?;
     check_selectors(&request, end.offset.get())?;
     check_reason(&request)?;
@@ -52,10 +52,15 @@ pub(super) async fn erase(
     // A waiting call must not keep an old version of the stream in memory.
     drop(stream);
     let allowance = member.allowances.of(caller);
-    let command = allowance
+    let selectors = allowance
         .appends
         .run(move || to_command(request, end, digester))
         .await;
+    let command = stored::Erase {
+        requester: caller.identity().to_owned(),
+        bucket_keeps_versions: member.chunks.store.keeps_versions(),
+        ..selectors
+    };
     let repeated = member
         .view
         .read(|state, _| state.stream(end.stream_id)?.erasures.clone())
@@ -86,7 +91,7 @@ pub(super) async fn check(
     // The call visits all subscriptions, so a tenant runs one at a time.
     let _turn = allowance.steps.take_for(usize::MAX).await;
     let stream_id = request.end.map(|end| end.stream_id);
-    let stream = resolve(member, caller, Permission::Manage, &name, stream_id)?;
+    let stream = resolve(member, caller, Permission::Erase, &name, stream_id)?;
     let end = check_end(member, &stream, parse_end(request.end)?)?;
     let keys = request.keys;
     let mut was_erased = Vec::new();
@@ -101,7 +106,7 @@ pub(super) async fn check(
         let mut digester = key_digester(member, &stream)?;
         let erasures = stream.erasures.clone().unwrap_or_default();
         let look_up = move || -> Vec<bool> {
-            let has_key = |key: &Bytes| erasures.has_key(&digester.digest(key));
+            let has_key = |key: &Bytes| erasures.rules.has_key(&digester.digest(key));
             keys.iter().map(has_key).collect()
         };
         was_erased = allowance.appends.run(look_up).await;
@@ -198,6 +203,7 @@ fn to_command(
         key_digests: request.keys.iter().map(digest).collect(),
         ranges: request.ranges.iter().map(range).collect(),
         reason: request.reason,
+        ..Default::default()
     }
 }
 
@@ -234,9 +240,16 @@ pub(super) async fn list(
     member.ensure_readable().await?;
     let allowance = member.allowances.of(caller);
     let _turn = allowance.steps.take_for(PENDING_ERASURES_MAX).await;
-    let stream = resolve(member, caller, Permission::Manage, &name, None)?;
+    let stream = resolve(member, caller, Permission::Erase, &name, None)?;
     let receipts = stream.erasures.iter().flat_map(|it| it.receipts());
-    Ok(page(stream.id.get(), receipts, request.after_id))
+    let mut page = page(stream.id.get(), receipts, request.after_id);
+    // A count shows whether a key has records.
+    if !caller.can_read(&stream) {
+        for erasure in &mut page.erasures {
+            erasure.erased_records = None;
+        }
+    }
+    Ok(page)
 }
 
 fn page<'a>(
@@ -262,7 +275,9 @@ fn page<'a>(
         reason: it.reason.clone(),
         requested_time_ms: it.requested_time_ms,
         completed_time_ms: it.completed_time_ms,
-        ..Default::default()
+        requester: it.requester.clone(),
+        erased_records: it.completed_time_ms.and(it.erased_records),
+        bucket_keeps_versions: it.bucket_keeps_versions,
     });
     pb::ListErasuresResponse {
         erasures: erasures.collect(),

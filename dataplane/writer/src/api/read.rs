@@ -722,7 +722,7 @@ impl ReadSession {
         let needs_mask = stream
             .erasures
             .as_ref()
-            .is_some_and(|it| it.may_select(&offsets));
+            .is_some_and(|it| it.rules.may_select(&offsets));
         Ok(NextSource::Live { end, needs_mask })
     }
 

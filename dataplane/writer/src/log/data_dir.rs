@@ -93,8 +93,8 @@ pub enum Error {
     /// The identity is unreadable, or is missing although a log exists. The replica must not join
     /// its cluster, and its files are left untouched.
     #[error(
-        "the identity of the data directory is {what}; if the Writer has other replicas, empty \
-         this directory and run `pyramid replica replace`; otherwise restore the volume, or run `pyramid recover` with a new data \
+        "the identity of the data directory is {what}; if the Writer has other replicas, move \
+         this directory away and run `pyramid replica replace`; otherwise restore the volume, or run `pyramid recover` with a new data \
          directory"
     )]
     Quarantined { what: &'static str },

@@ -40,7 +40,7 @@ fn without_permissions(member: &Member, mut identities: BTreeSet<SpiffeId>) -> B
         .streams()
         .filter(|stream| !stream.closed)
         .map(|stream| &stream.permissions);
-    let of_streams = open.flat_map(|it| [&it.appenders, &it.readers, &it.managers]);
+    let of_streams = open.flat_map(|it| [&it.appenders, &it.readers, &it.managers, &it.erasers]);
     let lists = of_streams.chain(state.subscriptions("").map(|it| &it.service_accounts));
     let grantees: HashSet<&str> = lists.flatten().map(String::as_str).collect();
     identities.retain(|identity| {

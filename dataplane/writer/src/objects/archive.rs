@@ -321,6 +321,9 @@ pub(crate) struct Archive {
     pub(crate) interval_ms: u64,
     /// The first entry that was not known to be archived when the upload began.
     pub(crate) unconfirmed_index: u64,
+    /// The last term in the log of a replica that has handed these entries in without knowing them to
+    /// be committed.
+    pub(crate) uncommitted_term: Option<u64>,
 }
 
 /// An entry of an object.
@@ -491,6 +494,7 @@ impl Archive {
             streams,
             interval_ms,
             unconfirmed_index,
+            uncommitted_term,
         } = entry::decode_part("stored.v1.ArchiveIndex", &index)?;
         if (epoch, entries.last().map(|it| it.term)) != (name.epoch, Some(name.term)) {
             return Ok(None);
@@ -586,6 +590,7 @@ impl Archive {
             previous_digest,
             interval_ms,
             unconfirmed_index,
+            uncommitted_term,
         }))
     }
 }

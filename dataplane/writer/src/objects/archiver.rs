@@ -35,16 +35,17 @@ use std::time::Duration;
 
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use parking_lot::Mutex;
-use pyramid_protocol::LogId;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{ArchiveIndex, SetTime};
+use pyramid_protocol::{LogId, StreamId};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Backoff, Entropy, millis};
-use pyramid_state::entry::Entry;
+use pyramid_state::State;
+use pyramid_state::entry::{Entry, Op};
 use pyramid_state::view::{ChunkCommit, View};
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::Condition;
-use pyramid_storage::{DamagedError, NameKeys};
+use pyramid_storage::{DamagedError, Keks, NameKeys};
 use pyramid_wal::{LogEntry, ReadError, Wal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
@@ -505,6 +506,40 @@ impl ArchiveUploader {
         self.store(epoch, object, range.end).await.map(drop)
     }
 
+    /// Archives the entries of `range` after `successor` has replaced `epoch`, one object at a time.
+    /// The objects confirm nothing, and follow the successor's key rotations and deleted streams.
+    pub(crate) async fn hand_in(
+        &self,
+        epoch: u64,
+        mut range: Range<u64>,
+        uncommitted_term: Option<u64>,
+        successor: &State,
+    ) -> Result<(), Error> {
+        let bytes_max = self.settings.archive_bytes_max;
+        let mut carryover = Carryover::default();
+        while !range.is_empty() {
+            let (mut object, rest) = self.collect(range.clone(), bytes_max, carryover).await?;
+            range.start = object.next_index();
+            carryover = rest;
+            for stream_id in object.builder.stream_ids() {
+                if successor.abandoned_from(epoch, stream_id).is_none() {
+                    object.builder.omit(ChunkCommit {
+                        stream_id,
+                        live_from: None,
+                    });
+                }
+            }
+            let index = ArchiveIndex {
+                epoch,
+                uncommitted_term,
+                ..ArchiveIndex::default()
+            };
+            let keks = self.chunks.keks.active(successor).map_err(Error::Key)?;
+            self.store_with(index, keks, object).await?;
+        }
+        Ok(())
+    }
+
     /// Adds entries with the outcomes that they will have.
     fn push_unapplied(
         &self,
@@ -566,6 +601,27 @@ impl ArchiveUploader {
     async fn store(
         &self,
         epoch: u64,
+        object: CollectedObject,
+        unconfirmed_index: u64,
+    ) -> Result<u64, Error> {
+        // State is read after the entries, so no object uses a KEK that one of them retires.
+        let keks = self
+            .view
+            .read(|state, _| self.chunks.keks.active(state))
+            .map_err(Error::Key)?;
+        let index = ArchiveIndex {
+            epoch,
+            unconfirmed_index,
+            ..ArchiveIndex::default()
+        };
+        self.store_with(index, keks, object).await
+    }
+
+    /// Like [`Self::store`]. `index` provides the fields that do not come from the log.
+    async fn store_with(
+        &self,
+        index: ArchiveIndex,
+        keks: Keks,
         CollectedObject {
             first,
             last,
@@ -573,21 +629,15 @@ impl ArchiveUploader {
             builder,
             memory,
         }: CollectedObject,
-        unconfirmed_index: u64,
     ) -> Result<u64, Error> {
         let r = self.entropy.u64();
         let name = ArchiveName {
-            epoch,
+            epoch: index.epoch,
             first,
             last: last.index,
             term: last.term,
             r,
         };
-        // State is read after the entries, so no object uses a KEK that one of them retires.
-        let keks = self
-            .view
-            .read(|state, _| self.chunks.keks.active(state))
-            .map_err(Error::Key)?;
         let cluster_id = self.chunks.names.cluster_id();
         let name = NameKeys::new(&keks, cluster_id).sign_archive(name);
         let entropy = Arc::clone(&self.entropy);
@@ -604,11 +654,9 @@ impl ArchiveUploader {
             });
             let previous_digest = previous.map(Vec::from).unwrap_or_default().into();
             let index = ArchiveIndex {
-                epoch,
                 previous_digest,
                 interval_ms,
-                unconfirmed_index,
-                ..Default::default()
+                ..index
             };
             (
                 builder
@@ -762,10 +810,53 @@ fn offsets_before(
     let mut offsets = known
         .filter(|it| it.index >= first && !it.is_oversized())
         .unwrap_or_else(|| NextOffsets::of(&view.read(|state, _| state.clone())));
-    let mut index = first;
-    while index < offsets.index {
+    visit_appends(wal, view, first..offsets.index, |_, op| {
+        offsets.rewind(op.stream_id, op.record_count.into());
+    })?;
+    offsets.index = first;
+    Ok(offsets)
+}
+
+/// An append that has taken effect.
+#[derive(Clone, Copy)]
+pub(crate) struct LoggedAppend {
+    pub(crate) index: u64,
+    pub(crate) stream_id: StreamId,
+    pub(crate) record_count: u32,
+    /// The offset after its last record.
+    pub(crate) next_offset: u64,
+}
+
+/// Returns the appends to existing streams from the applied entry at `first` on. No entry may be
+/// applied during this call, which blocks.
+pub(crate) fn appends_from(wal: &Wal, view: &View, first: u64) -> Result<Vec<LoggedAppend>, Error> {
+    let state = view.read(|state, _| state.clone());
+    let mut offsets = offsets_before(wal, view, first, None)?;
+    let mut appends = Vec::new();
+    visit_appends(wal, view, first..state.next_index(), |index, op| {
+        let count = u64::from(op.record_count);
+        let next_offset = offsets.advance(op.stream_id, count) + count;
+        appends.extend(state.stream(op.stream_id).map(|_| LoggedAppend {
+            index,
+            stream_id: op.stream_id,
+            record_count: op.record_count,
+            next_offset,
+        }));
+    })?;
+    Ok(appends)
+}
+
+/// Passes each append of `range` that has taken effect to `visit`, with its log index.
+fn visit_appends(
+    wal: &Wal,
+    view: &View,
+    range: Range<u64>,
+    mut visit: impl FnMut(u64, &Op),
+) -> Result<(), Error> {
+    let mut index = range.start;
+    while index < range.end {
         let entries = wal
-            .entries(index..offsets.index, Some(READ_BYTES_MAX))
+            .entries(index..range.end, Some(READ_BYTES_MAX))
             .map_err(Error::Entries)?;
         if entries.first().is_none_or(|it| it.id.index != index) {
             return Err(Error::Entries(ReadError::Moved { index }));
@@ -778,13 +869,12 @@ fn offsets_before(
             if let Entry::Batch { ops, .. } = decoded {
                 let ops = ops.iter().enumerate();
                 ops.filter(|(position, _)| without_effect.binary_search(position).is_err())
-                    .for_each(|(_, op)| offsets.rewind(op.stream_id, op.record_count.into()));
+                    .for_each(|(_, op)| visit(index, op));
             }
             index += 1;
         }
     }
-    offsets.index = first;
-    Ok(offsets)
+    Ok(())
 }
 
 #[cfg(test)]

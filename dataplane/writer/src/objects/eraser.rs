@@ -3,6 +3,7 @@
 //! A pass serves all earlier requests of a stream. It [`scan`]s the index and rewrites the affected
 //! chunks, and waits until every older copy of the log is gone. To [`complete`], it deletes the other
 //! chunks that have the records. That comes last, because a repair can upload one from the log.
+//! The next pass scans during that wait, so that readers soon get locations again.
 //!
 //! The streams take turns with one bounded step each, which [`plan`] chooses. The log records the
 //! progress of the scan, so a new leader repeats only the final listing.
@@ -18,8 +19,8 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
-use pyramid_protocol::pb::stored::v1::StartErasurePass;
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::pb::stored::v1::{DropErasureRules, StartErasurePass};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Backoff;
@@ -64,6 +65,8 @@ struct StreamWork {
     chunks_max: usize,
     /// The revision of the pass whose listing has started, and the last key that it has checked.
     listed: Option<(u64, ObjectKey)>,
+    /// Whether the last step was a part of that listing.
+    was_completing: bool,
 }
 
 /// The reason why a step could not finish.
@@ -129,6 +132,7 @@ pub(super) async fn run(uploader: Arc<ChunkUploader>, deleter: Arc<ObjectDeleter
                 backoff: BACKOFF,
                 chunks_max: STEP_CHUNKS_MAX,
                 listed: None,
+                was_completing: false,
             });
         }
         let visits: Vec<_> = streams
@@ -181,7 +185,11 @@ impl Eraser {
         let handle = &self.uploader.handle;
         let found = self.current(id).and_then(|stream| {
             let erasures = stream.erasures.clone()?;
-            let step = plan::next_step(&stream, &self.observe(&erasures)?, &handle.defaults)?;
+            let observed = self.observe(&erasures, work.was_completing)?;
+            // The chunks of that history may have arrived after the listing had passed them.
+            work.listed
+                .take_if(|_| observed.has_abandoned == Some(true));
+            let step = plan::next_step(&stream, &observed, &handle.defaults)?;
             Some((stream, erasures, step))
         });
         let Some((stream, erasures, step)) = found else {
@@ -191,14 +199,15 @@ impl Eraser {
         if work.backoff.failures() == 0 {
             self.set_status(id, step.status());
         }
+        work.was_completing = step == Step::Complete;
+        let stream_id = id.get();
         match step {
-            Step::Wait(status) => {
-                // The chunks of that history may have arrived after the listing had passed them.
-                work.listed.take_if(|_| status == ErasureStatus::Abandoned);
-                return Ok(ROUND_INTERVAL);
+            Step::Wait(_) => return Ok(ROUND_INTERVAL),
+            Step::DropRules => {
+                let command = Command::DropErasureRules(DropErasureRules { stream_id });
+                self.uploader.command(command).await?;
             }
             Step::Start => {
-                let stream_id = id.get();
                 let command = Command::StartErasurePass(StartErasurePass { stream_id });
                 self.uploader.command(command).await?;
             }
@@ -217,7 +226,7 @@ impl Eraser {
     }
 
     /// Returns `None` while the lease has lapsed.
-    fn observe(&self, erasures: &Erasures) -> Option<Observation> {
+    fn observe(&self, erasures: &Erasures, was_completing: bool) -> Option<Observation> {
         let ChunkUploader {
             handle,
             period,
@@ -225,7 +234,7 @@ impl Eraser {
             ..
         } = &*self.uploader;
         let consensus = &handle.parts.consensus;
-        let scanned_index = erasures.pass.as_ref().and_then(|it| it.scanned_index);
+        let scanned_index = erasures.scanned.first().map(|it| it.scanned_index);
         let storing = scanned_index.map_or_else(Vec::new, |index| consensus.members_storing(index));
         let mut peers = consensus.peers().into_iter();
         let absent = peers.find(|it| !it.is_reachable && storing.contains(&it.node_id));
@@ -244,6 +253,7 @@ impl Eraser {
             barrier: period.snapshots.barrier(),
             storing_member: storing.first().copied(),
             absent_member: absent.map(|it| it.node_id),
+            was_completing,
         })
     }
 
@@ -275,10 +285,9 @@ impl ShipperHandle {
         });
         let hold_end_ms = period.and_then(|it| it.hold_end_ms.get().copied());
         let times = hold_end_ms.zip(self.appender.running_ms());
-        let pass = erasures.pass.as_ref();
         Some(pb::ErasureProgress {
-            pending_count: erasures.pending.len() as u64,
-            unscanned_records: pass.map_or(&erasures.waiting, |it| &it.unscanned).count(),
+            pending_count: erasures.pending_count() as u64,
+            unscanned_records: erasures.unscanned_count(),
             message: status.unwrap_or(ErasureStatus::Unknown).to_string(),
             overdue: times.is_some_and(|(hold_end_ms, running_ms)| {
                 overdue::is_erasure_overdue(stream, &self.defaults, hold_end_ms, running_ms)

@@ -1,38 +1,27 @@
 //! Ensures that only one Writer owns the objects of a cluster, and that no object is newer than
 //! that Writer's volume.
 //!
-//! The owner file records the incarnation of the log that owns the objects, and where its Writer
-//! runs. Every start generates a new incarnation. A Writer whose volume was copied before that
-//! start finds an incarnation that its log does not know, and refuses to start.
+//! Each epoch has an owner file, which names one incarnation of the log. Every start and every new
+//! leader [claims](claim) the objects with a new incarnation. That refuses three kinds of volume:
 //!
-//! A copy that was taken after that start has the same incarnation. Its Writer writes a challenge
-//! into the owner file, and a running Writer removes the challenge within seconds unless it has
-//! lost its volume. The copy then logs an incarnation that it never writes to the file. Its log no
-//! longer matches the owner file, so every later start is refused, even while the other Writer is
-//! stopped. The new Writer takes over only if the challenge gets no response.
+//! - One that was copied before the last claim does not know the incarnation in the file.
+//! - One that was copied after it writes a challenge into the file, which a running Writer removes.
+//! - One that was rolled back lacks entries that a snapshot or the archive has ([`volume`]).
 //!
-//! A volume that was rolled back, for example from a backup, is detected by a snapshot or an archive
-//! object that is newer than the end of its log at startup. It serves nothing until that comparison
-//! has succeeded or timed out ([`startup`]). Without a current owner file, the entries in the
-//! archive are compared too ([`contents`]).
+//! A replica that finds such a conflict, or a [`successor`] of its epoch, stores a [`Fence`]. No flag
+//! overrides that, because a history may get shorter only with a new epoch.
 //!
-//! No flag overrides these refusals. A history gets shorter only with a new epoch, which a recovery
-//! or a survivor starts. Each epoch has its own file, and ignores the objects of all other epochs,
-//! except for the file of a [`successor`].
+//! To a deposed leader, the next leader looks like another Writer. A leader therefore passes a
+//! [read barrier](Ownership::read_barrier) before it fences itself, responds to a challenge or deletes.
 //!
-//! With several replicas, each new leader claims the objects with a new incarnation. It does not
-//! challenge a predecessor that it was in contact with, or that has restarted as its follower.
-//! To a deposed leader, its successor looks like another Writer. A leader therefore passes a read
-//! barrier before it stops the Writer, responds to a challenge or deletes an object.
-//! Followers read the owner file too ([`follower`]),
-//! and a leader uploads nothing until they confirm that it writes to the store that they read.
-//!
-//! A replica that finds a conflict stores a [`Fence`] and exits. No other replica takes its word for
-//! that, but it no longer leads or counts towards a majority. The fence ends when a later process
-//! finds an owner file that belongs to its log, and with which it did not find the conflict.
-//!
-//! An owner file of a newer version is such a conflict, because it may record a takeover. Only the
-//! descent in the file is authenticated, so a client that can overwrite it can stop the Writer.
+//! | Action | Check | What could happen without it |
+//! | --- | --- | --- |
+//! | Before any upload | [`Ownership::claim`] | A copied or rolled-back volume adds objects. |
+//! | Between a chunk's upload and its commit | [`Ownership::check_before_commit`] | The log names a chunk that a recovery has missed. |
+//! | After an archive upload, before a snapshot or a sweep, and every few seconds | [`Ownership::check`] | The Writer confirms what a recovery has missed, or leaves a challenge unanswered. |
+//! | Between listing objects and deleting them | [`Ownership::check_before_deleting`] | A deposed leader deletes the objects of the next one. |
+//! | Before each DELETE of a series, and each round of the archiver | [`Ownership::check_if_expired`] | The work continues long after a takeover. |
+//! | Around the last archive upload at shutdown, when the other checks lack a leader | [`Ownership::check_after_leadership`] | That upload goes unchecked. |
 
 pub(crate) mod claim;
 mod contents;

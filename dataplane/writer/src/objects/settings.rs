@@ -29,7 +29,7 @@ pub struct ShipperSettings {
     pub chunk_memory_bytes_max: u64,
     /// How long an object stays for the readers that already have its location.
     pub delete_wait: Duration,
-    /// How far back a recovery can end, in running time.
+    /// How far back an export can read, in running time.
     pub recovery_window: Duration,
     /// How long an object must have been unreferenced before it is deleted as an orphan.
     pub orphan_age: Duration,

@@ -134,8 +134,8 @@ impl<'a> AbandonedSearch<'a> {
         let mut index = state.abandoned_index(epoch).unwrap_or(state.next_index());
         if let Some(snapshot) = scanner.newest_snapshot(epoch, index).await? {
             self.add_snapshot(&snapshot);
-            // The snapshot sums up a log that may be long. Only what `--until` leaves out is read in
-            // full, for the streams that were deleted since.
+            // The snapshot sums up a log that may be long. Only what this recovery leaves out is read
+            // in full, for the streams that were deleted since.
             if index == 0 || epoch != state.epoch() {
                 index = snapshot.next_index().saturating_sub(1);
             }

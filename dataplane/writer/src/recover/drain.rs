@@ -10,7 +10,7 @@ use crate::objects::owners::Owners;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DrainError {
     /// Another option chooses the end too.
-    #[error("a drain token cannot be combined with --until, --from-chunks or --epoch")]
+    #[error("a drain token cannot be combined with --from-chunks or --epoch")]
     Conflict,
     /// The checksum does not fit.
     #[error(

@@ -1,4 +1,4 @@
-//! Replays the recovery window, to find the chunks that only `--until` needs: those that a trim, a
+//! Replays the recovery window, to find the chunks that only `export --until` needs: those that a trim, a
 //! merge or the deletion of their stream has removed from the index.
 //!
 //! The Writer keeps such a chunk for as long as the archive object that removes it.

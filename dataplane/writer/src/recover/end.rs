@@ -22,7 +22,7 @@ use super::listing::BucketListing;
 use super::replay::{self, RecoveredLog};
 use super::report::{LEFT_OUT_MS_MAX, Loss, RecoveryReport, UndoneChange};
 use super::scan::BucketScanner;
-use super::types::Error;
+use super::types::{Error, ExportTarget};
 
 /// A missing chunk counts as late for this many milliseconds after its seal. For a page or a merged
 /// chunk, they count from its commit.
@@ -40,15 +40,16 @@ struct LateObject {
 }
 
 /// Moves `replay`, which has gone as far as the archive does, back to the end of the recovery, and
-/// completes its report. For an export, `only` names the one stream whose chunks count.
+/// completes its report. For an export, only the chunks of the `target` count.
 pub(super) async fn choose(
     scanner: &BucketScanner,
     listing: &mut BucketListing,
     (mut replay, mut report): (RecoveredLog, RecoveryReport),
-    until_ms: Option<u64>,
-    only: Option<&str>,
+    target: Option<ExportTarget<'_>>,
     entropy: &dyn Entropy,
 ) -> Result<(RecoveredLog, RecoveryReport), Error> {
+    let only = target.map(|it| it.name);
+    let until_ms = target.and_then(|it| it.until_ms);
     let newest = replay.state().clone();
     let mut has_unread_log = report.has_unread_log();
     // A snapshot after a gap has the erasures in that gap, unless it is from a copy of the volume.
@@ -128,24 +129,12 @@ pub(super) async fn choose(
     }
     let goal_ms = report.newest_ms.min(until_ms.unwrap_or(u64::MAX));
     let span_ms = missing_from_ms.map_or(0, |from_ms| goal_ms.saturating_sub(from_ms));
-    let span_ms_max = LEFT_OUT_MS_MAX + replay.interval_ms;
-    let ends_early = span_ms > span_ms_max;
+    let ends_early = span_ms > LEFT_OUT_MS_MAX + replay.interval_ms;
     report
         .losses
         .extend(ends_early.then_some(Loss::EndsEarly { span_ms }));
     if let Some(name) = only {
         narrow_to_export(name, &mut report);
-    } else if goal_ms < report.newest_ms {
-        // An idle time before the first change that is left out does not count.
-        let first_ms = replay.next_object_ms.as_ref().map(|it| *it.start());
-        let from_ms = missing_from_ms
-            .or(first_ms)
-            .filter(|_| !ends_early)
-            .unwrap_or(goal_ms);
-        let span_ms = report.newest_ms.saturating_sub(from_ms);
-        report
-            .losses
-            .extend((span_ms > span_ms_max).then_some(Loss::GoesBack { span_ms }));
     }
     Ok((replay, report))
 }
@@ -394,6 +383,7 @@ fn grants(permissions: &StreamPermissions) -> BTreeSet<(usize, &String)> {
         &permissions.appenders,
         &permissions.readers,
         &permissions.managers,
+        &permissions.erasers,
     ];
     let roles = roles.into_iter().enumerate();
     roles

@@ -38,17 +38,10 @@ pub(super) fn adopt<'a>(
 /// Warns of the streams of `state` for which `newest` has dropped rules along with their records, or
 /// has rules for offsets at which it may have other records.
 pub(super) fn forgotten(state: &State, newest: &State) -> Vec<UndoneChange> {
-    let last_completed = |stream: &Stream| Some(stream.erasures.as_ref()?.completed.last()?.id);
     let warnings = state.streams_by_name("", None).filter_map(|stream| {
         let change = match newest.stream(stream.id) {
             None => "deletion",
-            // Only the completion of a pass drops the rules for trimmed records.
-            Some(later)
-                if later.index_start() > stream.index_start()
-                    && last_completed(later) != last_completed(stream) =>
-            {
-                "trim"
-            }
+            Some(later) if has_dropped_unknown_rules(later, stream) => "trim",
             Some(later) if may_erase_unshared(later, state.epoch(), stream.next) => "recovery",
             Some(_) => return None,
         };
@@ -59,12 +52,19 @@ pub(super) fn forgotten(state: &State, newest: &State) -> Vec<UndoneChange> {
     warnings.collect()
 }
 
+/// Returns whether `later` has dropped rules that `earlier` may need. Adoption has given `earlier` all
+/// receipts, so they do not show which rules it has had.
+fn has_dropped_unknown_rules(later: &Stream, earlier: &Stream) -> bool {
+    let dropped_end = |it: &Stream| it.erasures.as_ref().map_or(0, |it| it.dropped_end);
+    dropped_end(later) > dropped_end(earlier).max(earlier.index_start().get())
+}
+
 /// Returns whether `later` has rules below `next` that [`adopt`] leaves out for a State of `epoch`.
 /// A survivor keeps records beyond its safe offset, so they may be the same ones.
 fn may_erase_unshared(later: &Stream, epoch: u64, next: Offset) -> bool {
     let safe = later.safe_since(epoch).filter(|safe| *safe < next);
     safe.zip(later.erasures.as_ref())
-        .is_some_and(|(safe, erasures)| erasures.may_select(&(safe.get()..next.get())))
+        .is_some_and(|(safe, erasures)| erasures.rules.may_select(&(safe.get()..next.get())))
 }
 
 /// Warns of each other epoch that may have erasures which `state` lacks. `only` names the one stream
@@ -151,7 +151,7 @@ fn erasure_ids(state: &State) -> BTreeSet<ErasureId> {
 /// Returns the rules of all erasures of a stream.
 pub(super) fn rules_of(stream: &Stream) -> ErasureRules {
     let erasures = stream.erasures.as_ref();
-    erasures.map(|it| it.all_rules()).unwrap_or_default()
+    erasures.map(|it| it.rules.clone()).unwrap_or_default()
 }
 
 /// Wraps `visit`, so that it gets placeholders for the records that `rules` select. Without the
@@ -215,6 +215,7 @@ mod tests {
         );
         let earlier = log.state.clone();
         erase_below(&mut log, 10);
+        let index = log.next_id().index;
         for command in [
             trim(ORDERS, 10),
             Command::StartErasurePass(stored::StartErasurePass { stream_id }),
@@ -226,7 +227,15 @@ mod tests {
             Command::ErasureCompleted(stored::ErasureCompleted {
                 stream_id,
                 revision: 1,
+                bucket_keeps_versions: false,
             }),
+            Command::GarbageDeleted(stored::GarbageDeleted {
+                stream_id,
+                trimmed: true,
+                index,
+                next_offset: 10,
+            }),
+            Command::DropErasureRules(stored::DropErasureRules { stream_id }),
         ] {
             assert!(forgotten(&earlier, &log.state).is_empty());
             accept(&mut log, command);
@@ -245,7 +254,6 @@ mod tests {
                 stream_id: ORDERS,
                 safe_offset: 7,
             }],
-            fork_index: None,
         };
         accept(&mut log, Command::StartEpoch(start));
         erase_below(&mut log, 7);

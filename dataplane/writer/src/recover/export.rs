@@ -16,7 +16,7 @@ use super::erasures::{masking, rules_of};
 use super::report::Loss;
 use super::salvage::{SalvageSearch, StreamHints, read_error, to_plain, visit_within};
 use super::scan::ArchiveReader;
-use super::types::Error;
+use super::types::{Error, ExportTarget};
 use super::{BucketSurvey, Recovery};
 use crate::objects::archive::ListedArchive;
 use crate::objects::store::index::{self, Section, sections};
@@ -27,7 +27,11 @@ const READERS_MAX: usize = 16;
 impl Recovery {
     /// Looks for the records of a stream after the object at which the replay has ended. That object is
     /// no loss for the stream if later ones show all of its offsets.
-    pub(super) async fn continue_after_gap(&mut self, name: &str) -> Result<(), Error> {
+    pub(super) async fn continue_after_gap(
+        &mut self,
+        target: ExportTarget<'_>,
+    ) -> Result<(), Error> {
+        let ExportTarget { name, until_ms } = target;
         let BucketSurvey {
             listing,
             replay,
@@ -60,7 +64,6 @@ impl Recovery {
         let mut objects = listing.archive.clone();
         objects.retain(|it| it.name.epoch == epoch && it.name.last >= state.next_index());
         let archive_end = objects.iter().map(|it| it.name.last).max();
-        let until_ms = self.options.until_ms;
         let search = SalvageSearch {
             scanner: &self.scanner,
             epoch,

@@ -12,8 +12,8 @@ use crate::objects::archive::log_listing::{self, Directory, END, START, Unauthen
 use crate::objects::archive::unauthentic::{self, NameFailure};
 use crate::objects::store::ChunkStore;
 
-const REASON: &str = "no key in the key file has signed it; unless the key file is incomplete, \
-    delete the object and replace the credentials of the bucket";
+const REASON: &str = "no key in the key file has signed it; look for a newer key file; if there is \
+    none, move the object away, keep it, and replace the credentials of the bucket";
 
 /// Fails with [`Error::Key`] if one of the objects asks for a key that the key file lacks.
 pub(super) async fn check_keys(
@@ -42,8 +42,8 @@ pub(super) async fn report_newer(
     let found = unauthentic::find_missing_key(chunks, state, &objects).await;
     if let Some((UnauthenticObject { key, .. }, error)) = found.map_err(Error::Store)? {
         let reason = format!(
-            "{error}; if the key file is complete, the object was planted: delete it and the others \
-             that `pyramid verify --all` reports as not signed"
+            "{error}; look for a newer key file; if the Writer never had that key, move this object \
+             away and keep it, like the others that `pyramid verify --all` reports as not signed"
         );
         report
             .losses

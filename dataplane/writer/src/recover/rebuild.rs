@@ -352,11 +352,7 @@ fn build_stream(key: &FoundKey, links: Vec<ChainLink>, entropy: &dyn Entropy) ->
         .any(|it| it.generation > 0 || chunk::is_placeholder(it));
     let settings = object.settings.unwrap_or_default();
     stored::Stream {
-        erasures: may_have_erasures.then(|| stored::Erasures {
-            enforced: Some(stored::ErasureRules::default()),
-            requested: Some(stored::ErasureRules::default()),
-            ..stored::Erasures::default()
-        }),
+        erasures: may_have_erasures.then(stored::Erasures::default),
         // Chunks do not show which producer wrote them, or with which cursor.
         has_forgotten_producers: true,
         has_lost_cursors: true,

@@ -491,7 +491,7 @@ impl RecoveredLog {
                     self.interval_ms = archive.interval_ms;
                     self.applied.push(listed);
                 }
-                Ok(_) => {}
+                Ok(_) | Err(RejectedObject::Uncommitted) => {}
             }
         }
         Ok(rest)

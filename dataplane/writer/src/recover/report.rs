@@ -85,13 +85,7 @@ impl RecoveryReport {
     /// Returns what avoids the losses, as long as the recovery has not run.
     #[must_use]
     pub fn advice(&self) -> &'static str {
-        if self
-            .losses
-            .iter()
-            .any(|it| matches!(it, Loss::GoesBack { .. }))
-        {
-            "--until takes all streams back, whereas `pyramid export` only reads one"
-        } else if self.losses.iter().any(Loss::questions_history) {
+        if self.losses.iter().any(Loss::questions_history) {
             "choose the epoch that the applications have used with --epoch N (on Kubernetes, append \
              ,epoch=N to a new token)"
         } else if self.losses.iter().any(Loss::is_mismatch) {
@@ -200,9 +194,6 @@ pub enum Loss {
         span_ms / 1_000
     )]
     EndsEarly { span_ms: u64 },
-    /// The requested time is well before the newest change.
-    #[error("--until discards the last {} s of changes in all streams", span_ms / 1_000)]
-    GoesBack { span_ms: u64 },
     /// The chunks go on for much longer than the archive.
     #[error(
         "the chunks continue well after the end of the archive, so archive objects are missing or \
@@ -256,7 +247,6 @@ impl Loss {
             | Self::ArchiveGap { .. }
             | Self::MissingObject { .. }
             | Self::EndsEarly { .. }
-            | Self::GoesBack { .. }
             | Self::ArchiveEndsEarly
             | Self::Unusable(_)
             | Self::OutcomeMismatch { .. }
@@ -284,8 +274,7 @@ impl Loss {
             | Self::UnknownCursors { .. }
             | Self::LostStream { .. }
             | Self::MissingObject { .. }
-            | Self::EndsEarly { .. }
-            | Self::GoesBack { .. } => false,
+            | Self::EndsEarly { .. } => false,
         }
     }
 
@@ -472,7 +461,7 @@ impl RecoveredStream {
         let renamed = self.former_name.iter().map(move |former| {
             format!(
                 "it was renamed from {former:?} and closed, because a newer stream has that \
-                 name: delete it unless you need its records"
+                 name: export its records before you remove it"
             )
         });
         let objects = self

@@ -3,6 +3,9 @@
 //! Archive objects and chunks have their own offsets, so this needs no snapshot and no unbroken log.
 //! The same offsets show which records are missing. Trims and cursors are not known. Only the erasures
 //! of that epoch apply, because another one has other records at these offsets.
+//!
+//! The replicas that have [handed in](super::hand_in) uncommitted entries may contradict each other.
+//! As in an election, the log with the highest term has all entries that were acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -91,6 +94,12 @@ impl Salvage {
     #[must_use]
     pub fn offsets(&self) -> Range<Offset> {
         self.plan.offsets.clone()
+    }
+
+    /// Returns the offsets at the end whose appends may never have been acknowledged.
+    #[must_use]
+    pub fn uncommitted(&self) -> Range<Offset> {
+        self.plan.committed_end..self.plan.offsets.end
     }
 
     /// Returns which of them are missing, and why there may be later ones.
@@ -216,6 +225,8 @@ pub(super) struct SalvageSearch<'a> {
 pub(super) struct SalvagePlan {
     id: StreamId,
     pub(super) offsets: Range<Offset>,
+    /// The offset from which only uncommitted entries have records.
+    committed_end: Offset,
     /// The offsets to take from each object, in order.
     parts: Vec<(Range<Offset>, RecordSource)>,
     /// The missing or unusable archive object that may have records after `offsets`.
@@ -244,27 +255,40 @@ impl SalvageSearch<'_> {
         let mut plan = SalvagePlan {
             id: self.id,
             offsets: self.from..end,
+            committed_end: end,
             parts: Vec::new(),
             open_end: None,
             has_cursors: false,
             erased: hints.erased,
             key: None,
         };
-        self.add_archive(objects, hints.end.map(|(index, _)| index), &mut plan)
+        let uncommitted = self
+            .add_archive(objects, hints.end.map(|(index, _)| index), &mut plan)
             .await?;
         self.add_chunks(hints.keys, &mut plan).await?;
+        plan.committed_end = plan.offsets.end;
+        for (listed, archive) in uncommitted {
+            plan.add_erasures(&archive);
+            if let Some(&first) = archive.first_offsets.get(&self.id.get()) {
+                plan.add_batches(&archive, listed, Offset::new(first));
+            }
+        }
         plan.parts = cover(plan.parts, &plan.offsets);
         Ok(plan)
     }
 
     /// Reads the archive backwards, until the stream is at `from`. Its end is known up to the log index
-    /// `known`.
+    /// `known`. Returns the uncommitted objects that no newer log contradicts.
     async fn add_archive(
         &self,
-        objects: Vec<ListedArchive>,
+        mut objects: Vec<ListedArchive>,
         mut known: Option<u64>,
         plan: &mut SalvagePlan,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<(ListedArchive, Archive)>, Error> {
+        // Objects overlap, and one that starts earlier may also end later.
+        objects.sort_by_key(|it| it.name.last);
+        let mut uncommitted = Vec::new();
+        let mut term_max = 0;
         self.scanner.start(RecoveryPhase::Checking, objects.len());
         let mut reader = ArchiveReader::outlines(self.scanner, objects.into_iter().rev().collect());
         let mut passed = Vec::new();
@@ -284,6 +308,11 @@ impl SalvageSearch<'_> {
                     continue;
                 }
             };
+            term_max = term_max.max(archive.uncommitted_term.unwrap_or(name.term));
+            if archive.uncommitted_term.is_some() {
+                uncommitted.push((read.listed, archive));
+                continue;
+            }
             plan.add_erasures(&archive);
             if self.is_too_late(&archive) {
                 passed = vec![(name, None)];
@@ -300,7 +329,8 @@ impl SalvageSearch<'_> {
             }
         }
         // An earlier gap shows in the offsets of the objects after it.
-        for (name, error) in passed.into_iter().rev() {
+        passed.sort_unstable();
+        for (name, error) in passed {
             let next = known.unwrap_or(name.first);
             let key = self.scanner.chunks.names.archive(&name);
             if name.first > next {
@@ -313,7 +343,9 @@ impl SalvageSearch<'_> {
             }
             known = Some(next.max(name.last.saturating_add(1)));
         }
-        Ok(())
+        // An export that continues a State has only what a recovery could restore.
+        uncommitted.retain(|(_, it)| self.base.is_none() && it.uncommitted_term == Some(term_max));
+        Ok(uncommitted)
     }
 
     fn is_too_late(&self, archive: &Archive) -> bool {

@@ -7,12 +7,10 @@
 //! its whole log, because the old leader may have
 //! acknowledged any entry. Readers learn that only the part which it knows to be committed is
 //! safe. An attempt that is interrupted anywhere can be repeated.
-//!
-//! A single replica whose volume was refused continues in the same way. The bucket may then hold
-//! another history after a [`Fork`], which is given up only if the administrator accepts the loss.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -46,12 +44,10 @@ use crate::objects::store::keks::check_keys_in_use;
 use crate::objects::store::retry::ListPaginator;
 use crate::recover;
 use crate::recover::fence::{Fencer, RecoveryFence};
-use crate::recover::fork::{self, Fork, READ_BYTES_MAX};
 use crate::recover::scan::{BucketScanner, GETS_MAX, RejectedChunk, TRIES_MAX};
 
-/// The warning for each stream of a single replica that gives up what only the bucket has.
-const MISSED_ERASURES: &str =
-    "--allow-loss may undo erasures: repeat those that this volume has missed";
+/// The maximum bytes of entries that are read at a time.
+const READ_BYTES_MAX: u64 = 8 << 20;
 
 /// The reason why a survivor cannot continue. It is then still a member of the old epoch.
 #[derive(Debug, thiserror::Error)]
@@ -66,13 +62,6 @@ pub(crate) enum Error {
          history; continue from a more advanced replica, or run `pyramid recover`"
     )]
     OtherHistory { key: ObjectKey },
-    #[error(
-        "the object store holds changes that this volume lacks, starting with {key}; to keep them, \
-         run `pyramid recover` into a new directory, which --dry-run previews; to give them up, \
-         repeat this with --allow-loss (on Kubernetes, append ,allow-loss to a new token), which may \
-         undo erasures"
-    )]
-    Loss { key: ObjectKey },
     #[error(
         "{key} is missing or outdated, so this replica does not reach the Writer's object store; \
          check --object-store and --store-prefix"
@@ -106,15 +95,6 @@ impl From<recover::Error> for Error {
     }
 }
 
-impl From<fork::Error> for Error {
-    fn from(error: fork::Error) -> Self {
-        match error {
-            fork::Error::Log(error) => Self::Log(error),
-            fork::Error::Bucket(error) => Self::Bucket(error),
-        }
-    }
-}
-
 /// A replica whose Raft node has stopped.
 pub(crate) struct Survivor {
     pub(crate) identity: WalIdentity,
@@ -125,8 +105,6 @@ pub(crate) struct Survivor {
     pub(crate) entropy: Arc<dyn Entropy>,
     pub(crate) settings: ShipperSettings,
     pub(crate) feature_level_max: u32,
-    /// Whether a single replica may give up what only the bucket has.
-    pub(crate) allow_loss: bool,
 }
 
 /// What a survivor's log holds.
@@ -138,8 +116,6 @@ struct SurvivingLog {
     last: LogId,
     /// The log index, stream id and base offset of each seal between the two.
     uncertain_seals: BTreeSet<(u64, u64, u64)>,
-    /// The number of records at the end of each stream whose offsets another Writer may have used.
-    disputed_records: BTreeMap<StreamId, u64>,
 }
 
 impl Survivor {
@@ -186,7 +162,7 @@ impl Survivor {
             .map_err(recover::Error::OwnerFile)?;
         let attempts = earlier_attempts(&owners, &self.chunks.names, &log.whole, place)?;
         let parent = attempts.last().copied().unwrap_or(log.whole.epoch());
-        self.compare(&fencer.chunks, &owners, &log).await?;
+        self.check_objects(&fencer.chunks, &owners, &log).await?;
         set_step("fencing the other replicas; waiting 20 seconds for them to respond");
         let fence = fencer.fence_replicas(&owners, parent, place).await?;
         set_step("starting the new epoch");
@@ -198,38 +174,10 @@ impl Survivor {
             self.settings,
         );
         // This precedes the comparison, so that no late upload counts without having passed it.
-        let listed_end = uploader.first_missing().await;
-        let listed_end = listed_end.map_err(recover::Error::Upload)?;
-        let fork = self.compare(&fencer.chunks, &owners, &log).await?;
+        let archive_end = uploader.first_missing().await;
+        let archive_end = archive_end.map_err(recover::Error::Upload)?;
+        self.check_objects(&fencer.chunks, &owners, &log).await?;
         fencer.check(&fence).await?;
-        let archive_from = fork.as_ref().map(|fork| fork.archive_from);
-        if let Some(Fork {
-            later_records,
-            other_archive,
-            other_snapshots,
-            unauthentic_snapshots,
-            ..
-        }) = fork
-        {
-            log.disputed_records = later_records;
-            if let Some(key) = other_archive {
-                tracing::warn!(%key, "giving up the archive of another history from this object on");
-            }
-            if self.allow_loss {
-                tracing::warn!("{MISSED_ERASURES}");
-            }
-            // A later recovery would start from these snapshots. They hold no records.
-            for key in other_snapshots.iter().chain(&unauthentic_snapshots) {
-                tracing::warn!(%key, "deleting a snapshot of another history");
-                fencer
-                    .chunks
-                    .store
-                    .delete(key)
-                    .await
-                    .map_err(recover::Error::Store)?;
-            }
-        }
-        let archive_end = archive_from.unwrap_or(listed_end);
         log.known = self.advance(log.known, archive_end).await?;
         // A recovery ends the old epoch where an earlier attempt starts, so this one must cover it.
         let attempted = log_listing::archive_of(&fencer.chunks, &attempts, log_listing::START);
@@ -238,48 +186,13 @@ impl Survivor {
             .iter()
             .map(|it| it.name.first)
             .fold(archive_end, u64::min);
-        let entries = self.epoch_entries(&log, fence, archive_from);
+        let entries = self.epoch_entries(&log, fence);
         uploader
             .start_epoch(fence.epoch, from..log.whole.next_index(), &entries)
             .await
             .map_err(recover::Error::Upload)?;
         self.append(entries).await?;
-        Ok(log.streams(self.allow_loss))
-    }
-
-    /// Checks that continuing loses nothing that the administrator has not given up. Returns the fork
-    /// of a single replica.
-    async fn compare(
-        &self,
-        chunks: &ChunkStore,
-        owners: &Owners,
-        log: &SurvivingLog,
-    ) -> Result<Option<Fork>, Error> {
-        self.check_objects(chunks, owners, log).await?;
-        if !log.is_single() {
-            return Ok(None);
-        }
-        let (oldest, next) = self
-            .view
-            .snapshot()
-            .map_or((0, 0), |it| (it.epoch, it.index + 1));
-        let epochs: Vec<_> = log.whole.lineage().filter(|it| *it >= oldest).collect();
-        let fork = Box::pin(Fork::find(
-            chunks,
-            &self.wal,
-            &epochs,
-            next..log.whole.next_index(),
-        ))
-        .await?;
-        let other = fork
-            .other_archive
-            .as_ref()
-            .or(fork.other_snapshots.first())
-            .cloned();
-        match other.filter(|_| !self.allow_loss) {
-            Some(key) => Err(Error::Loss { key }),
-            None => Ok(Some(fork)),
-        }
+        Ok(log.streams())
     }
 
     /// Checks that the log can have produced every object of its epoch, and that its chunks and its
@@ -294,7 +207,6 @@ impl Survivor {
         let scanner = BucketScanner::new(chunks.clone(), watch::Sender::default());
         let mut other_epochs = owners.epochs();
         other_epochs.remove(&log.whole.epoch());
-        let accepts_loss = log.is_single() && self.allow_loss;
         // The pages stand for their chunks, which the sweep checks later.
         let committed = log.whole.streams().flat_map(|stream| {
             let pages = stream
@@ -322,9 +234,6 @@ impl Survivor {
                 if let Some(name) = names.parse_chunk(key).filter(|it| !log.has_chunk(it)) {
                     checks.push(log.check_unknown_chunk(&scanner, &other_epochs, name));
                 }
-            }
-            if accepts_loss {
-                continue;
             }
             Box::pin(self.check_log_objects(chunks, log, page)).await?;
             stream::iter(checks)
@@ -354,12 +263,14 @@ impl Survivor {
         let mut listed = LogObjects::authenticate(chunks, page);
         for ListedArchive { name, .. } in &listed.archive {
             if lacks(name.epoch, name.last, name.term) {
-                return Err(log.unknown_object(names.archive(name)));
+                let key = names.archive(name);
+                return Err(Error::OtherHistory { key });
             }
         }
         for (it, _) in &listed.snapshots {
             if lacks(it.epoch, it.index, it.term) {
-                return Err(log.unknown_object(names.snapshot(it.epoch, it.index, it.term, it.r)));
+                let key = names.snapshot(it.epoch, it.index, it.term, it.r);
+                return Err(Error::OtherHistory { key });
             }
         }
         // This log has neither used nor retired such a key, so the position does not matter.
@@ -368,16 +279,11 @@ impl Survivor {
             .retain(|it| it.epoch == log.whole.epoch());
         let found = unauthentic::find_missing_key(chunks, &log.whole, &listed.unauthentic).await;
         let found = found.map_err(recover::Error::Store)?;
-        found.map_or(Ok(()), |(it, _)| Err(log.unknown_object(it.key)))
+        found.map_or(Ok(()), |(it, _)| Err(Error::OtherHistory { key: it.key }))
     }
 
     /// Returns the entries that start the epoch, in a term of their own.
-    fn epoch_entries(
-        &self,
-        log: &SurvivingLog,
-        fence: RecoveryFence,
-        fork_index: Option<u64>,
-    ) -> Vec<LogEntry> {
+    fn epoch_entries(&self, log: &SurvivingLog, fence: RecoveryFence) -> Vec<LogEntry> {
         let wal = &self.wal;
         let node_id = self.identity.node_id;
         let term = wal
@@ -392,7 +298,6 @@ impl Survivor {
             epoch: fence.epoch,
             incarnation: fence.incarnation.to_vec().into(),
             streams: log.uncertain_streams(),
-            fork_index,
         });
         let mut nodes = log
             .whole
@@ -430,11 +335,12 @@ impl Survivor {
         let wal = self.wal.clone();
         let level_max = self.feature_level_max;
         let applying = self.chunks.threads.spawn_blocking(move || {
-            fork::visit(&wal, known.next_index()..archive_end, |entry| {
-                let decoded = Entry::decode_up_to(&entry.payload, level_max);
-                known.apply(entry.id, &decoded.map_err(io::Error::other)?);
-                Ok(())
-            })?;
+            while known.next_index() < archive_end {
+                for entry in read_entries(&wal, known.next_index()..archive_end)? {
+                    let decoded = Entry::decode_up_to(&entry.payload, level_max);
+                    known.apply(entry.id, &decoded.map_err(io::Error::other)?);
+                }
+            }
             Ok(known)
         });
         applying.await.map_err(io::Error::other)?
@@ -509,6 +415,16 @@ fn earlier_attempts(
     }
 }
 
+/// Returns at least one entry from the start of `range`. This call blocks.
+fn read_entries(wal: &Wal, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
+    let first = range.start;
+    let entries = wal.entries(range, Some(READ_BYTES_MAX))?;
+    if entries.is_empty() {
+        return Err(io::Error::other(format!("log index {first} is missing")));
+    }
+    Ok(entries)
+}
+
 /// Applies the whole log to `view`. This call blocks.
 fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
     let log = wal.log_state();
@@ -517,11 +433,7 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
     let mut last = known.applied();
     while last.map(|id| id.index) < log.last.map(|id| id.index) {
         let next = last.map_or(0, |id| id.index + 1);
-        let entries = wal.entries(next..u64::MAX, Some(READ_BYTES_MAX))?;
-        if entries.is_empty() {
-            return Err(io::Error::other(format!("log index {next} is missing")));
-        }
-        for LogEntry { id, payload } in entries {
+        for LogEntry { id, payload } in read_entries(wal, next..u64::MAX)? {
             let entry = Entry::decode_up_to(&payload, level_max).map_err(io::Error::other)?;
             view.apply(id, &entry);
             if log.committed == Some(id) {
@@ -539,26 +451,15 @@ fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
     }
     let last = last.unwrap_or(LogId { term: 0, index: 0 });
     let whole = view.image().state;
-    let disputed_records = BTreeMap::new();
     Ok(SurvivingLog {
         known,
         whole,
         last,
         uncertain_seals,
-        disputed_records,
     })
 }
 
 impl SurvivingLog {
-    fn is_single(&self) -> bool {
-        self.whole
-            .membership()
-            .into_iter()
-            .flat_map(|(_, it)| &it.nodes)
-            .count()
-            == 1
-    }
-
     /// Returns whether the log has the seal of a chunk. A seal is committed before its upload. A
     /// merged chunk has no seal, and only records that were shipped before.
     fn has_chunk(&self, name: &ChunkName) -> bool {
@@ -607,24 +508,14 @@ impl SurvivingLog {
             may_be_genuine |= !matches!(head, Err(RejectedChunk::Unauthentic));
         }
         if may_be_genuine {
-            return Err(self.unknown_object(key));
+            return Err(Error::OtherHistory { key });
         }
         tracing::warn!(%key, "ignoring a chunk that is damaged or was not written by a Writer");
         Ok(())
     }
 
-    fn unknown_object(&self, key: ObjectKey) -> Error {
-        if self.is_single() {
-            Error::Loss { key }
-        } else {
-            Error::OtherHistory { key }
-        }
-    }
-
     fn safe_offset(&self, id: StreamId) -> Offset {
-        let next = |state: &State| state.stream(id).map_or(0, |stream| stream.next.get());
-        let disputed = self.disputed_records.get(&id).copied().unwrap_or(0);
-        Offset::new(next(&self.known).min(next(&self.whole).saturating_sub(disputed)))
+        self.known.stream(id).map_or(Offset::START, |it| it.next)
     }
 
     fn uncertain_streams(&self) -> Vec<UncertainStream> {
@@ -642,25 +533,19 @@ impl SurvivingLog {
         streams
     }
 
-    fn streams(&self, allow_loss: bool) -> Vec<pb::RecoveredStream> {
-        let warning = (allow_loss && self.is_single()).then_some(MISSED_ERASURES);
-        let risk = if self.is_single() {
-            "another Writer may have used them for other records"
-        } else {
-            "may never have been acknowledged"
-        };
+    fn streams(&self) -> Vec<pb::RecoveredStream> {
         let streams = self.whole.streams_by_name("", None).map(|stream| {
             let safe = self.safe_offset(stream.id);
             let next = stream.next;
-            let doubt = format!("offsets {safe} to {next} (exclusive) are kept, but {risk}");
-            let doubt = (safe < next).then_some(doubt.as_str());
-            let notes: Vec<_> = doubt.into_iter().chain(warning).collect();
+            let doubt = format!(
+                "offsets {safe} to {next} (exclusive) are kept, but may never have been acknowledged"
+            );
             pb::RecoveredStream {
                 name: stream.name.to_string(),
                 first_offset: stream.first.get(),
                 next_offset: next.get(),
                 newest_ms: stream.last_time_ms,
-                loss: notes.join("; "),
+                loss: if safe < next { doubt } else { String::new() },
             }
         });
         streams.collect()

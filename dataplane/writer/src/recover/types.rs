@@ -54,8 +54,6 @@ pub struct Options {
     pub epoch: Option<u64>,
     /// End at or after this drain, and fail if it was undone. Its Writer may still be running.
     pub drain: Option<DrainToken>,
-    /// End at or before this log time, in milliseconds since the Unix epoch.
-    pub until_ms: Option<u64>,
     /// Detach the open streams from the Kubernetes objects that declared them, because that cluster is
     /// gone. Objects in namespaces with other uids may then declare the streams.
     pub release_streams: bool,
@@ -63,6 +61,15 @@ pub struct Options {
     /// declared them in it still exist.
     /// The new epoch is higher, even if the bucket has never seen this one.
     pub declared_epoch: Option<u64>,
+}
+
+/// What an export reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExportTarget<'a> {
+    /// The name of the stream.
+    pub name: &'a str,
+    /// End at or before this log time, in milliseconds since the Unix epoch.
+    pub until_ms: Option<u64>,
 }
 
 /// The progress of a recovery.
@@ -290,7 +297,7 @@ pub enum Error {
     /// The previous Writer is still running.
     #[error(
         "the Writer of these objects is still running, according to {key}; stop it first, or use \
-         --take-over, which stops it and discards the records that it has not archived"
+         --take-over, which stops it and leaves out the records that it has not archived"
     )]
     InUse {
         /// The key of the owner file.

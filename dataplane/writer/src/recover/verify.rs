@@ -61,7 +61,7 @@ pub struct Verification {
     pub bytes_read: u64,
     /// The number of older chunks that were not in the sample.
     pub chunks_skipped: u64,
-    /// The earliest log time at which a recovery can end, among those that were checked.
+    /// The earliest log time at which an export can end, among those that were checked.
     pub earliest_ms: u64,
 }
 
@@ -374,7 +374,7 @@ impl Recovery {
         result.earliest_ms = replay.earliest_ms.unwrap_or(state.time_ms());
         for (key, mismatch) in replay.mismatches {
             let problem = format!(
-                "cannot be replayed by this version: {mismatch}; for --until, use the version of \
+                "cannot be replayed by this version: {mismatch}; for `export --until`, use the version of \
                  Pyramid that wrote the archive"
             );
             result.findings.push(Finding::of(&key, &problem));
@@ -430,7 +430,7 @@ impl Recovery {
             } in result.add(read)
             {
                 let problem = format!(
-                    "is missing or damaged, and --until needs it for offsets {from} to {to} \
+                    "is missing or damaged, and `export --until` needs it for offsets {from} to {to} \
                      (exclusive) of {}: restore it",
                     stream.name
                 );

@@ -22,12 +22,12 @@ use crate::objects::store::ChunkStore;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum MissingLog {
     #[error(
-        "the snapshot of log entry {0} is missing, so --until may fail for a part of the recovery \
+        "the snapshot of log entry {0} is missing, so `export --until` may fail for a part of the recovery \
          window: restore it"
     )]
     Snapshot(u64),
     #[error(
-        "the archive lacks the log entries {} to {} (exclusive), so --until fails for a part of \
+        "the archive lacks the log entries {} to {} (exclusive), so `export --until` fails for a part of \
          the recovery window: restore them",
         .0.start,
         .0.end

@@ -7,6 +7,7 @@ use tokio::task::JoinError;
 use crate::log::{data_dir, raft};
 use crate::objects::checkpoint;
 use crate::objects::ownership;
+use crate::recover::HandIn;
 
 /// The reason why a replica could not start or had to stop.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +43,7 @@ pub enum Error {
     /// One of several replicas has read a damaged block of its log while running.
     #[error(
         "acknowledged data is damaged at byte {lsn} of the log; this replica has stopped, so that \
-         another one leads with its own copy; check the disk, empty the data directory and run \
+         another one leads with its own copy; check the disk, move the data directory away and run \
          `pyramid replica replace`"
     )]
     DamagedLog {
@@ -52,6 +53,12 @@ pub enum Error {
     /// The objects belong to another Writer, or are newer than the volume.
     #[error("use the object store")]
     Ownership(#[source] ownership::StopReason),
+    /// A recovery has replaced the Writer, and the replica has tried to hand in its records.
+    #[error("{reason}; {hand_in}")]
+    Replaced {
+        reason: ownership::StopReason,
+        hand_in: HandIn,
+    },
     /// The data needs a newer version.
     #[error(
         "the data has feature level {level}, but this version supports at most {level_max}; run \
@@ -97,7 +104,11 @@ impl Error {
             | Self::Ownership(ownership::StopReason::NewerVersion { .. })
             | Self::FeatureLevel { .. }
             | Self::Raft(raft::Error::Unsupported(_)) => ExitCode::Unsupported,
-            Self::Ownership(_) => ExitCode::Fenced,
+            Self::Replaced {
+                hand_in: HandIn::Kept { .. },
+                ..
+            } => ExitCode::KeptRecords,
+            Self::Ownership(_) | Self::Replaced { .. } => ExitCode::Fenced,
             Self::Raft(raft::Error::Other(_)) | Self::ServerPanic(_) => ExitCode::Internal,
         };
         code as u8

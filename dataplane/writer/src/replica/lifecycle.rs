@@ -5,6 +5,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_runtime::text::error_chain;
 use pyramid_storage::ClusterId;
 use pyramid_wal::WalIdentity;
 use tokio::sync::{mpsc, watch};
@@ -13,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 use crate::api::admin::{BootstrapCall, BootstrapKind, FIRST_NODE_ID};
 use crate::log::data_dir::{self, DataDir, DataDirState};
 use crate::member::{Member, MemberPhase};
+use crate::objects::ownership::StopReason;
+use crate::recover::HandIn;
 use crate::replica::error::Error;
 use crate::replica::prefix;
 use crate::replica::recovery::{self, RecoveryRequest};
@@ -45,6 +48,37 @@ impl Lifecycle {
             .send_replace(MemberPhase::Serving(Arc::clone(&running.member)));
         self.running = Some(running);
         Ok(())
+    }
+
+    /// Returns the error with which the process exits after `error`. If a recovery has replaced the
+    /// Writer, this first stops the member, and hands in the records that only its volume has.
+    pub(super) async fn before_exit(&mut self, error: Error) -> Error {
+        let (identity, reason) = match (self.directory.contents(), error) {
+            (DataDirState::Member(it), Error::Ownership(why @ StopReason::Recovered { .. })) => {
+                (it, why)
+            }
+            (_, error) => return error,
+        };
+        self.phase.send_replace(MemberPhase::Starting(identity));
+        self.parts.health_sampler.record_stopping();
+        if let Some(running) = self.running.take() {
+            // No entry was acknowledged that the log has failed to write.
+            drop(running.stop().await);
+        }
+        let unknown = |reason| HandIn::Kept {
+            record_count: None,
+            reason,
+        };
+        let handing_in = Box::pin(recovery::hand_in(identity, &self.parts));
+        let hand_in = match self.shutdown.run_until_cancelled(handing_in).await {
+            Some(Ok(hand_in)) => hand_in,
+            Some(Err(error)) => unknown(format!("this failed: {}", error_chain(&error))),
+            None => unknown("the replica was stopped; start it again".to_owned()),
+        };
+        if matches!(hand_in, HandIn::Kept { .. }) {
+            tracing::error!("{hand_in}");
+        }
+        Error::Replaced { reason, hand_in }
     }
 
     /// Carries out a call. The `later` ones only learn that a recovery is running, while it is.
@@ -155,17 +189,7 @@ fn bootstrap(
 ) -> Result<BootstrapOutcome, Error> {
     let refuse =
         |reason, message: &str| Ok(BootstrapOutcome::Refused(Refusal::new(reason, message)));
-    // A single replica that is refused exits, so it can be reached only with --read-only.
-    let survivor = member.filter(|_| matches!(kind, BootstrapKind::Survive { .. }));
-    if parts.config.read_only && survivor.is_some_and(|it| it.consensus.is_replicated()) {
-        return refuse(
-            Reason::Invalid,
-            "this replica was started with --read-only, and its Writer has several replicas; if \
-             their volumes are refused, use `pyramid recover`, and otherwise restart it without \
-             that flag",
-        );
-    }
-    if parts.config.read_only && survivor.is_none() {
+    if parts.config.read_only {
         return refuse(Reason::Invalid, "this replica was started with --read-only");
     }
     if let (DataDirState::Member(identity), Some(member)) = (directory.contents(), member) {
@@ -178,15 +202,12 @@ fn bootstrap(
                 Reason::WrongCluster,
                 &format!("this replica is already node {}", identity.node_id),
             ),
-            BootstrapKind::Survive { epoch, allow_loss }
+            BootstrapKind::Survive { epoch }
                 if member.view.read(|state, _| state.epoch()) == epoch =>
             {
                 let allowed = recovery::check_survivor(member);
                 Ok(allowed.map_or_else(BootstrapOutcome::Refused, |()| {
-                    BootstrapOutcome::Recover(RecoveryRequest::Survivor {
-                        identity,
-                        allow_loss,
-                    })
+                    BootstrapOutcome::Recover(RecoveryRequest::Survivor(identity))
                 }))
             }
             BootstrapKind::NewCluster { .. }

@@ -114,7 +114,7 @@ fn prefix_in_use(id: ClusterId) -> Refusal {
     let message = format!(
         "the object store already holds cluster {id} below this prefix; to keep its records, \
          restore its volumes, or run `pyramid recover` with its key; to start afresh, use another \
-         --store-prefix, or delete the objects in the directory of that cluster"
+         --store-prefix"
     );
     Refusal::new(Reason::AlreadyExists, message)
 }

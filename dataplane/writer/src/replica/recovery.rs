@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use crate::log::data_dir::DataDir;
 use crate::member::Member;
+use crate::recover::hand_in::{HandIn, ReplacedReplica};
 use crate::recover::survivor::Survivor;
 use crate::recover::{
     self, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource, SkippedObject,
@@ -38,10 +39,7 @@ pub(super) enum RecoveryRequest {
     /// The objects of this cluster, for an empty directory.
     Bucket([u8; 16], Options),
     /// This replica's own log.
-    Survivor {
-        identity: WalIdentity,
-        allow_loss: bool,
-    },
+    Survivor(WalIdentity),
 }
 
 /// Returns the status of a recovery that has just been requested.
@@ -52,20 +50,16 @@ pub(super) fn first_step() -> pb::Recovery {
     }
 }
 
-/// Checks that a replica has lost its majority, as far as it can tell by itself, or that it is a
-/// single one that was refused.
+/// Checks that a replica has lost its majority, as far as it can tell by itself.
 pub(super) fn check_survivor(member: &Member) -> Result<(), Refusal> {
     let consensus = &member.consensus;
-    if !consensus.is_replicated() && consensus.fence().is_some() {
-        return Ok(());
-    }
     let is_own_attempt = member.shipper.parts.has_fenced_itself();
     let message = if let Some(removal) = consensus.removal() {
         removal
     } else if let Some(fence) = consensus.fence().filter(|_| !is_own_attempt) {
         fence.reason
     } else if !consensus.is_replicated() {
-        "this replica is already the only member, and was not refused".to_owned()
+        "this replica is already the only member".to_owned()
     } else if let Some(leader) = consensus.leader().filter(|_| !is_own_attempt) {
         let advice = consensus.full_voter_advice();
         let advice = advice
@@ -98,16 +92,12 @@ pub(super) async fn run(
         RecoveryRequest::Bucket(cluster_id, options) => {
             Ok(recover(cluster_id, options, directory, parts, status).await)
         }
-        RecoveryRequest::Survivor {
-            identity,
-            allow_loss,
-        } => survive(identity, allow_loss, parts, status).await,
+        RecoveryRequest::Survivor(identity) => survive(identity, parts, status).await,
     }
 }
 
 async fn survive(
     identity: WalIdentity,
-    allow_loss: bool,
     parts: &MemberParts,
     status: &watch::Sender<pb::Recovery>,
 ) -> Result<pb::Recovery, Error> {
@@ -120,7 +110,6 @@ async fn survive(
         entropy: Arc::clone(&parts.entropy),
         settings: parts.config.chunks,
         feature_level_max: parts.config.feature_level_max,
-        allow_loss,
     };
     let set_step = |step: &str| status.send_modify(|recovery| step.clone_into(&mut recovery.step));
     let outcome = Box::pin(survivor.run(set_step)).await;
@@ -136,6 +125,24 @@ async fn survive(
         },
         |streams| shorten(streams.len(), streams),
     ))
+}
+
+/// Uploads what only this volume has. Its member must have stopped.
+pub(super) async fn hand_in(identity: WalIdentity, parts: &MemberParts) -> Result<HandIn, Error> {
+    let data = running::load(parts, identity).await?;
+    let replica = ReplacedReplica {
+        node_id: identity.node_id,
+        wal: data.log.wal.clone(),
+        view: data.view,
+        chunks: running::chunks(parts, identity, &data.log.wal)?,
+        entropy: Arc::clone(&parts.entropy),
+        settings: parts.config.chunks,
+        feature_level_max: parts.config.feature_level_max,
+    };
+    let outcome = replica.hand_in().await;
+    // The log was only read, so a failure here does not change the outcome.
+    drop(data.log.close().await);
+    Ok(outcome)
 }
 
 /// Recovers an empty directory from the object store for `Admin.Recover`, and returns the summary.

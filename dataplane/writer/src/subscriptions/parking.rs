@@ -167,6 +167,7 @@ mod tests {
             appenders,
             readers,
             managers: vec![],
+            erasers: vec![],
         });
         assert_eq!(
             log.command(Command::CreateStream(command)),

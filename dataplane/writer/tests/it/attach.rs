@@ -256,6 +256,36 @@ fn assignment(streams: &[(&str, Option<u64>)], paused: bool) -> FromWriter {
 }
 
 #[tokio::test(start_paused = true)]
+async fn erasure_version_changes_with_each_erasure_of_its_streams() {
+    let (_machine, mut writer) = Machine::bootstrapped(crate::erase::TASKS).await;
+    writer.put_stream("a").await;
+    writer.put_stream("b").await;
+    let records = crate::erase::keyed(&["x", "y"]);
+    writer.session().await.append(records).await.unwrap();
+    let put = subscription("s", 1, &["a", "b"]);
+    writer.put_subscription(put).await.unwrap();
+    let mut pusher = Pusher::hello(&mut writer).await;
+    let Some(FromWriter::Assignment(first)) = pusher.receive().await else {
+        panic!("no assignment")
+    };
+    let mut versions = vec![first.erasure_version];
+    for (question, key) in [(1, None), (2, Some("x")), (3, Some("y")), (4, None)] {
+        if let Some(key) = key {
+            crate::erase::erase_keys(&writer, &[key]).await;
+        }
+        pusher.send(ToWriter::CheckErasures(question)).await;
+        let Some(FromWriter::Erasures(check)) = pusher.receive().await else {
+            panic!("no answer")
+        };
+        assert_eq!(check.question, question);
+        versions.push(check.erasure_version);
+    }
+    let changes: Vec<_> = versions.windows(2).map(|it| it[0] != it[1]).collect();
+    assert_eq!(changes, [false, true, true, false]);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn assignment_follows_streams_and_subscription() {
     let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     let a = writer.put_stream("a").await.stream_id;
@@ -451,6 +481,7 @@ impl Pusher {
                 self.assignment.fill_shards();
             }
             FromWriter::Leases(leases) => self.assignment.set_leases(leases),
+            FromWriter::Erasures(check) => panic!("{check:?}"),
             FromWriter::Refused(refusal) => panic!("{refusal:?}"),
         }
         let received = self.assignment.clone();

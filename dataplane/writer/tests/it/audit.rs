@@ -29,6 +29,7 @@ use crate::harness::{
     read, wait_until,
 };
 use crate::machine::Machine;
+use crate::positions;
 use crate::process::KillOnDrop;
 
 /// The calls that need no permission. A new RPC must log its denial unless it is added here.
@@ -42,7 +43,6 @@ const PUBLIC: &[&str] = &[
 const READ_ONLY: &[&str] = &[
     "Writer/GetStream",
     "Writer/GetPosition",
-    "Writer/StorePosition",
     "Writer/InitProducer",
     "Writer/ListCursors",
     "Writer/CheckErasure",
@@ -112,12 +112,13 @@ impl Fixture {
     async fn start() -> Self {
         let mut it = Self::empty(None).await;
         it.writer.bootstrap(CLUSTER).await.unwrap();
-        let all = permissions(&[TENANT_A], &[TENANT_A], &[TENANT_A]);
+        let mut all = permissions(&[TENANT_A], &[TENANT_A], &[TENANT_A]);
+        all.erasers.push(TENANT_A.to_owned());
         it.writer.put_permissions("s", all).await;
         it.expect(&[
             "local Admin/Bootstrap ok ignore_other_clusters=false",
             "local Admin/PutStreams ok s appenders=[\"A\"] readers=[\"A\"] managers=[\"A\"] \
-             retention_ms=0 retention_bytes=0",
+             erasers=[\"A\"] retention_ms=0 retention_bytes=0",
         ]);
         it
     }
@@ -208,6 +209,29 @@ async fn connection_logs_only_its_first_read_and_append() {
         }
         it.expect(&["A Writer/Append ok s", "A Writer/Read ok s offset=1"]);
     }
+    it.writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_logs_its_first_stored_position() {
+    let mut it = Fixture::start().await;
+    let readers = permissions(&[], &[TENANT_A], &[]);
+    it.writer.put_permissions("a", readers).await;
+    positions::subscribe(&mut it.writer).await;
+    let records = append("a", &["1", "2", "3"]);
+    it.writer.session().await.append(records).await.unwrap();
+    let start = it.writer.position("a", 0).await;
+    let at = |offset| pb::Position { offset, ..start };
+    it.take();
+    let calls = it.tenants.tenant(TENANT_A).calls;
+    positions::store(&calls, None, at(1)).await.unwrap();
+    positions::store(&calls, Some(at(1)), at(2)).await.unwrap();
+    let other = it.tenants.tenant(TENANT_A).calls;
+    positions::store(&other, Some(at(2)), at(3)).await.unwrap();
+    it.expect(&[
+        "A Writer/StorePosition ok a s next=1",
+        "A Writer/StorePosition ok a s base=2 next=3",
+    ]);
     it.writer.stop().await;
 }
 

@@ -38,6 +38,7 @@ pub(crate) fn permissions(
         appenders: texts(appenders),
         readers: texts(readers),
         managers: texts(managers),
+        erasers: Vec::new(),
     }
 }
 
@@ -1098,7 +1099,7 @@ impl AttachedPusher {
                 .into_iter()
                 .map(|stream| stream.stream)
                 .collect()),
-            FromWriter::Leases(leases) => panic!("{leases:?}"),
+            other @ (FromWriter::Leases(_) | FromWriter::Erasures(_)) => panic!("{other:?}"),
             FromWriter::Refused(refusal) => {
                 assert_eq!(self.from.message().await.unwrap(), None);
                 Err(refusal)

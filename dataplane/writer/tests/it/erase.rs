@@ -23,7 +23,7 @@ use crate::machine::Machine;
 use crate::replicas::{Cluster, other_replicas};
 use crate::store::STORE_DOWN;
 
-const TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper, Archiver];
+pub(crate) const TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper, Archiver];
 
 /// Returns an append to the stream `a` with one compressible record for each key.
 pub(crate) fn keyed(keys: &[&str]) -> pb::AppendRequest {
@@ -296,7 +296,7 @@ async fn many_erasures_share_uploads_and_are_all_listed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_manager_erases_and_lists() {
+async fn only_an_eraser_erases_and_lists() {
     let machine = Machine::new(TASKS);
     let (mut writer, tenants) = machine
         .bootstrap_with_tenants(machine.dir.config(&[]))
@@ -304,10 +304,16 @@ async fn only_a_manager_erases_and_lists() {
     let mut calls = tenants.tenant(TENANT_A).calls;
     for (granted, expected) in [
         (
-            permissions(&[TENANT_A], &[TENANT_A], &[]),
+            permissions(&[TENANT_A], &[TENANT_A], &[TENANT_A]),
             Some(Reason::Denied),
         ),
-        (permissions(&[], &[], &[TENANT_A]), None),
+        (
+            pb::StreamPermissions {
+                erasers: vec![TENANT_A.into()],
+                ..Default::default()
+            },
+            None,
+        ),
     ] {
         writer.put_permissions("a", granted).await;
         write(&mut writer, keyed(&["x"])).await;
@@ -316,9 +322,19 @@ async fn only_a_manager_erases_and_lists() {
             after_id: 0,
         };
         let erased = calls.erase(request(&writer, &["x"]).await).await;
-        for status in [erased.err(), calls.list_erasures(list).await.err()] {
+        let end = request(&writer, &[]).await.end;
+        let check = |keys| pb::CheckErasureRequest {
+            stream: "a".into(),
+            end,
+            keys,
+        };
+        let checked = calls.check_erasure(check(Vec::new())).await.err();
+        for status in [erased.err(), checked, calls.list_erasures(list).await.err()] {
             assert_eq!(status.map(|it| refusal(it).reason()), expected);
         }
+        // Only an eraser that may also read learns which keys were erased.
+        let status = calls.check_erasure(check(vec!["x".into()])).await;
+        assert_eq!(refusal(status.unwrap_err()).reason(), Reason::Denied);
     }
     writer.stop().await;
 }

@@ -13,10 +13,11 @@ use pyramid_storage::{MemoryStore, ObjectKey, ObjectStore};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Compactor, Shipper, StoreMonitor};
 use tokio::time::sleep;
 
+use crate::authorization::{TENANT_A, permissions};
 use crate::harness::{CLUSTER, Writer, eventually, wait_until};
 use crate::history::{chunk, records, without_log};
 use crate::machine::Machine;
-use crate::ops::wait_for_metric;
+use crate::ops::{scrape, wait_for_metric};
 use crate::store::{STORE_DOWN, chunk_bases, names};
 
 /// Without the cleaner, only the eraser deletes chunks.
@@ -126,6 +127,15 @@ pub(crate) async fn wait_for_completion(writer: &Writer) {
     .await;
 }
 
+async fn receipts(writer: &Writer) -> Vec<pb::Erasure> {
+    let request = pb::ListErasuresRequest {
+        stream: "a".into(),
+        after_id: 0,
+    };
+    let listed = writer.calls.clone().list_erasures(request).await;
+    listed.unwrap().into_inner().erasures
+}
+
 fn chunk_keys(store: &MemoryStore) -> Vec<ObjectKey> {
     let keys = store.objects().into_iter().map(|(key, _)| key);
     keys.filter(|key| names().parse_chunk(key).is_some())
@@ -212,6 +222,97 @@ async fn scan_waits_at_a_lost_chunk_and_survives_a_restart() {
     wait_for_status(&writer, "recovery window").await;
     assert_eq!(reads.1.load(Relaxed), 4);
     wait_for_completion(&writer).await;
+    assert_eq!(receipts(&writer).await[0].erased_records, Some(1));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_scan_does_not_wait_for_the_previous_pass() {
+    let machine = Machine::new(TASKS);
+    let (writer, _) = with_ten_chunks(&machine).await;
+    // The first pass cannot complete.
+    machine.store.lock(&chunk(&machine.store, 1).0);
+    erase(&writer, &["1", "2"], &[]).await;
+    wait_for_status(&writer, "object store refuses").await;
+    erase(&writer, &["2", "3", "nobody"], &[]).await;
+    wait_until("the second scan", async || {
+        let progress = writer.info("a").await.erasure.unwrap();
+        (progress.pending_count, progress.unscanned_records) == (2, 0)
+    })
+    .await;
+    machine.store.clear_faults();
+    wait_for_completion(&writer).await;
+    let counts = receipts(&writer)
+        .await
+        .into_iter()
+        .map(|it| it.erased_records);
+    assert_eq!(counts.collect::<Vec<_>>(), [Some(2), Some(1)]);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn receipt_survives_a_restart_and_only_readers_see_its_count() {
+    let machine = Machine::new(TASKS);
+    let (mut writer, _) = machine
+        .bootstrap_with_tenants(machine.dir.config(&FLAGS))
+        .await;
+    writer.put_stream("a").await;
+    writer.ship("a", "0").await;
+    erase(&writer, &[], &[0]).await;
+    let pending = &receipts(&writer).await[0];
+    assert_eq!(
+        (pending.erased_records, pending.bucket_keeps_versions),
+        (None, false)
+    );
+    machine.store.report_versions();
+    wait_for_completion(&writer).await;
+    machine.store.clear_faults();
+    writer.stop().await;
+
+    let (writer, served, tenants) = machine.spawn_with(machine.dir.config(&FLAGS), |_| {});
+    let mut writer = writer.wait_until_started(served).await.unwrap();
+    let mut calls = tenants.tenant(TENANT_A).calls;
+    for (readers, erased_records) in [(&[][..], None), (&[TENANT_A][..], Some(1))] {
+        let granted = permissions(&[], readers, &[TENANT_A]);
+        writer.put_permissions("a", granted).await;
+        let request = pb::ListErasuresRequest {
+            stream: "a".into(),
+            after_id: 0,
+        };
+        let listed = calls.list_erasures(request).await.unwrap().into_inner();
+        let receipt = &listed.erasures[0];
+        assert_eq!(
+            (
+                &*receipt.requester,
+                receipt.erased_records,
+                receipt.bucket_keeps_versions
+            ),
+            ("local", erased_records, true)
+        );
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn trim_frees_the_rules_without_another_erasure() {
+    let flags = [&FLAGS[..2], &["--chunk-age", "3s"]].concat();
+    let (_machine, mut writer) = Machine::with_stream_a(Task::ALL, &flags).await;
+    writer.ship("a", "0").await;
+    let keys: Vec<_> = (0..1_000).map(|it| it.to_string()).collect();
+    erase(
+        &writer,
+        &Vec::from_iter(keys.iter().map(String::as_str)),
+        &[],
+    )
+    .await;
+    wait_for_completion(&writer).await;
+    let memory_bytes = async |writer: &Writer| scrape(writer).await["metadata_memory_bytes"];
+    assert!(memory_bytes(&writer).await > 64_000.0);
+    writer.trim("a", 1).await.unwrap();
+    wait_until("the rules are dropped", async || {
+        memory_bytes(&writer).await < 10_000.0
+    })
+    .await;
     writer.stop().await;
 }
 

@@ -35,9 +35,8 @@ const SHORT_AGES: [&str; 4] = ["--chunk-url-lifetime", "1s", "--orphan-age", "1s
 const RESTORE: [&str; 1] = ["--restore-owner-file"];
 
 /// How the message of each refused volume ends.
-const ADVICE: &str = "start a new epoch: `pyramid recover` into a new directory keeps what the object \
-    store has, and `pyramid replica continue-from` keeps what a Writer with only one replica has, \
-    once that runs with --read-only";
+const ADVICE: &str = "run `pyramid recover` into a new directory, and keep this volume: --read-only \
+    serves the records that only it has";
 
 fn owner_file_of(store: &MemoryStore) -> Bytes {
     let key = names().owner_file(0);
@@ -506,7 +505,7 @@ async fn outdated_owner_file_must_be_deleted_to_be_restored() {
     machine.start(&[]).await.stop().await;
     machine.store.tamper(&key, outdated.clone());
     let writer = machine.start(&RESTORE).await;
-    wait_for_error(&writer, "delete any older one").await;
+    wait_for_error(&writer, "move any older one away").await;
     writer.stop().await;
     assert_eq!(owner_file_of(&machine.store), outdated);
 

@@ -197,8 +197,8 @@ async fn damaged_acknowledged_data_prevents_startup() {
     let (code, printed) = run_to_exit(program(&dir, &[])).await;
     assert_eq!(code, Some(81));
     let prefix = "pyramid-writer: open the write-ahead log: acknowledged data is damaged at byte ";
-    let end = "the files were left untouched; if the Writer has other replicas, empty this \
-               directory and run `pyramid replica replace`; otherwise restore the volume, or run \
+    let end = "the files were left untouched; if the Writer has other replicas, move this \
+               directory away and run `pyramid replica replace`; otherwise restore the volume, or run \
                `pyramid recover` with a new data directory\n";
     assert!(
         printed.starts_with(prefix) && printed.ends_with(end),

@@ -12,6 +12,7 @@ mod drain;
 mod duration;
 mod end;
 mod erasure;
+mod hand_in;
 mod histories;
 mod keys;
 mod losses;
@@ -20,7 +21,7 @@ mod owners;
 mod planted;
 mod positions;
 mod prefix;
-pub(crate) mod refused;
+mod refused;
 mod siblings;
 mod uploads;
 mod verify;
@@ -80,7 +81,6 @@ const DEFAULT: Options = Options {
     from_chunks: false,
     release_streams: false,
     declared_epoch: None,
-    until_ms: None,
     drain: None,
     epoch: None,
 };
@@ -610,7 +610,7 @@ async fn fenced_writer_commits_no_more_chunks() {
         assert_eq!(info.into_inner().shipped_offset, shipped);
         tokio::time::sleep(crate::harness::POLL_INTERVAL).await;
     }
-    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 83);
+    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 85);
 }
 
 #[tokio::test(start_paused = true)]

@@ -54,7 +54,9 @@ async fn next_assignment(responses: &mut Streaming<pb::AttachResponse>) -> pb::A
         .unwrap()
     {
         attach_response::Message::Assignment(assignment) => assignment,
-        attach_response::Message::Leases(leases) => panic!("{leases:?}"),
+        other @ (attach_response::Message::Leases(_) | attach_response::Message::Erasures(_)) => {
+            panic!("{other:?}")
+        }
         attach_response::Message::Refused(refusal) => panic!("{refusal:?}"),
     }
 }

@@ -151,6 +151,7 @@ mod tests {
                 next: Some(next),
                 stream_next_offset: next.offset,
                 omitted: None,
+                erased: None,
                 cursor: CURSOR.into(),
                 positions: [(CURSOR.into(), next)].into(),
                 timeout_ms: 30_000,

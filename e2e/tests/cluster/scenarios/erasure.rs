@@ -12,7 +12,7 @@ const GUIDE: &str = include_str!("../../../../docs/guides/erase-records.md");
 const NAMESPACE: &str = "erasure";
 
 /// A developer appoints an eraser, erases one customer, and waits for the receipt.
-pub(crate) async fn only_a_manager_erases_a_customer(cluster: &Cluster) -> anyhow::Result<()> {
+pub(crate) async fn only_an_eraser_erases_a_customer(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, NAMESPACE).await?;
     let alice = CliUser::new(cluster, NAMESPACE).await?;
     let system = Shop::system(cluster);

@@ -26,10 +26,10 @@ impl<'a> Ledger<'a> {
     /// Starts the application, which keeps the pusher of the build that is installed now.
     pub(super) async fn open(user: &'a ShellUser<'a>) -> anyhow::Result<Self> {
         let application = ShardedShop::open(user.cluster).await?;
-        let managers = json!({"managers": [{"serviceAccount": "default"}]});
+        let erasers = json!({"erasers": [{"serviceAccount": "default"}]});
         application
             .shop
-            .patch_spec("streams.pyramid.dev/orders", managers)
+            .patch_spec("streams.pyramid.dev/orders", erasers)
             .await?;
         application.wait_for_pods().await?;
         Ok(Self {

@@ -122,6 +122,7 @@ fn guide() -> anyhow::Result<Guide> {
         .filter(|it| it.heading == "Back up the key");
     let blocks: Vec<String> = backup
         .chain(shell_blocks(RECOVERY_DOC))
+        .filter(|it| it.heading != "Practice a recovery")
         .map(|it| it.lines)
         .collect();
     let [keep, install, approve, declare, forget_ca, restart_pushers] =

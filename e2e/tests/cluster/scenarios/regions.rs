@@ -269,6 +269,13 @@ impl<'a> Regions<'a> {
         } = &self.guide;
         self.run(self.east, &[restore_key, apply, wait_for_stall])
             .await?;
+        // The operator would keep the old volume if its replica had not handed in the lost orders.
+        let stalled = "-o=jsonpath={.status.conditions[?(@.type=='Stalled')].message}{'\\n'}";
+        let get = ["writers.pyramid.dev", "--all-namespaces", stalled];
+        let has_handed_in = |line: &str| line.contains("this replica has handed in");
+        self.east
+            .wait_for_line("the east hands in", DEADLINE, &get, has_handed_in)
+            .await?;
         let printed = self.run(self.west, &[drain]).await?;
         let token = Shop::system(self.west)
             .get(&[WRITER], "{.status.drainToken}")

@@ -261,7 +261,7 @@ impl Replica {
     }
 
     /// Returns the output of all of the replica's processes.
-    pub(super) fn log(&self) -> anyhow::Result<String> {
+    pub(crate) fn log(&self) -> anyhow::Result<String> {
         Ok(std::fs::read_to_string(&self.spec.log)?)
     }
 

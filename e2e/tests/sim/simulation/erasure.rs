@@ -105,6 +105,8 @@ pub(crate) struct ErasureStats {
     pub(crate) key_generation: u32,
     /// The number of markers that the last search has shown to be gone.
     pub(crate) erased_markers: usize,
+    /// The sum of the counts in the receipts.
+    pub(crate) counted_records: u64,
     /// Two runs of one seed must agree even in this number.
     store_calls: u64,
 }
@@ -178,7 +180,7 @@ impl ErasureSimulation {
 
         let epoch = Box::pin(self.recover(true))
             .await
-            .context("a recovery to an earlier time")?;
+            .context("a recovery from a lagging copy")?;
         Box::pin(self.run_steps())
             .await
             .context("with an abandoned history")?;
@@ -277,8 +279,9 @@ impl ErasureSimulation {
     }
 
     /// Loses all volumes as soon as an erasure is acknowledged, and returns the epoch that has ended.
-    /// With `goes_back`, the recovery ends before that erasure and before some of its records.
-    async fn recover(&mut self, goes_back: bool) -> anyhow::Result<u64> {
+    /// With `is_lagging`, the objects with that erasure and some of its records arrive only after the
+    /// recovery.
+    async fn recover(&mut self, is_lagging: bool) -> anyhow::Result<u64> {
         let person = self.stream.next_offset() / RECORDS_PER_PERSON;
         let persons = [person, person + 1, person + 2];
         self.stream.append(&persons, false).await?;
@@ -300,12 +303,22 @@ impl ErasureSimulation {
         let options = Options {
             take_over: true,
             allow_loss: true,
-            until_ms: goes_back.then_some(earlier.time_ms()),
             ..Options::default()
         };
+        let names = objects::names()?;
+        let store = Arc::clone(&self.writer.store);
+        let mut late = store.objects();
+        late.retain(|(key, _)| {
+            let archived = names.parse_archive(key).map(|it| (it.epoch, it.last));
+            let last = archived.or(names.parse_snapshot(key).map(|it| (it.epoch, it.index)));
+            is_lagging && last >= Some((earlier.epoch(), earlier.next_index()))
+        });
+        for (key, _) in &late {
+            store.lose(key);
+        }
         self.writer[0].recover(options)?.await?;
-        if goes_back {
-            self.stream.log.truncate(earlier_len);
+        for (key, bytes) in late {
+            store.tamper(&key, bytes);
         }
         self.writer.observe_recovery()?;
         self.writer.iter_mut().for_each(SimMachine::start);
@@ -316,6 +329,13 @@ impl ErasureSimulation {
             reconciler.spawn(reconcile(self.network.clone(), count, voters.subscribe()));
             self.wait_for("the replicas converge", |it| Ok(it.writer.has_converged()))
                 .await?;
+        }
+        if is_lagging {
+            self.stream.log.truncate(earlier_len);
+            // The recovery has not seen the last erasure, so it is repeated, as the guide says.
+            let lost = format!("request {}", self.stream.erasures.len() - 1);
+            self.stream.erasures.remove(&lost);
+            self.erase(&[person], None).await?;
         }
         // The erased key and offset are used again, and these records must stay.
         self.stream.append(&persons, false).await?;
@@ -382,8 +402,17 @@ impl ErasureSimulation {
             }
             let stream = self.committed()?;
             let checked = self.completed.len();
-            let receipts = stream.erasures.iter().flat_map(|it| &it.completed);
-            self.completed.extend(receipts.map(|it| it.reason.clone()));
+            let receipts = stream.erasures.iter().flat_map(|it| it.receipts());
+            for receipt in receipts.filter(|it| it.completed_time_ms.is_some()) {
+                // A retry may leave a second receipt, which counts nothing.
+                if self.completed.insert(receipt.reason.clone())
+                    && let Some(count) = receipt.erased_records
+                {
+                    let bounds = self.stream.count_bounds(&receipt.reason);
+                    ensure!(bounds.contains(&count), "{bounds:?} for {receipt:?}");
+                    self.stats.counted_records += count;
+                }
+            }
             if self.completed.len() > checked {
                 self.check_completed()?;
             }

@@ -1,4 +1,4 @@
-//! Recovers from a replicated bucket, and to earlier times within the recovery window.
+//! Recovers from a replicated bucket, and exports earlier times within the recovery window.
 //!
 //! A Writer appends, merges, trims, deletes streams and rotates its key for several windows, while
 //! every change of its bucket is recorded. Copies are then built from those changes, each of which
@@ -18,9 +18,10 @@ use pyramid_runtime::millis;
 use pyramid_state::State;
 use pyramid_storage::{MemoryStore, ObjectKey};
 use pyramid_wal::disk::sim::SimDisk;
-use pyramid_writer::recover::{Loss, Options, Recovery, RecoveryReport};
+use pyramid_writer::recover::{ExportTarget, Options, Recovery, RecoveryReport};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::admin::{self, CLUSTER_ID, LEDGER, ORDERS, RETENTION_STREAM, STREAMS};
@@ -49,7 +50,7 @@ const STEPS: u32 = 360;
 const STEPS_PER_TRIM: u32 = 12;
 const STEPS_PER_DELETION: u32 = 40;
 
-/// The number of moments at which the Writer is lost. Each has three recoveries.
+/// The number of moments at which the Writer is lost. Each has two recoveries and an export.
 const DISASTERS: usize = 6;
 
 /// The Writer of a copy is gone, so a recovery need not wait for it.
@@ -61,7 +62,6 @@ const OPTIONS: Options = Options {
     declared_epoch: None,
     drain: None,
     epoch: None,
-    until_ms: None,
 };
 
 /// The statistics of a run.
@@ -308,16 +308,16 @@ impl FailoverSimulation {
             self.rng.random_range(oldest_ms..=time_ms)
         };
         let copy = self.copy(time_ms, 0, true);
-        let report = self
-            .recover(
-                copy,
-                Options {
-                    until_ms: Some(until_ms),
-                    ..OPTIONS
-                },
-            )
-            .await;
-        let report = report.with_context(|| format!("until {until_ms}"))?;
+        let source = self.writer[0].recovery_source(copy)?;
+        let target = ExportTarget {
+            name: ORDERS,
+            until_ms: Some(until_ms),
+        };
+        let opening =
+            Recovery::open_stream(source, OPTIONS, Some(target), watch::Sender::default());
+        let export = opening.await.with_context(|| format!("until {until_ms}"))?;
+        self.check_plan(&export).await?;
+        let report = export.report();
         let index_min = ends
             .iter()
             .rfind(|(end_ms, _)| *end_ms <= until_ms)
@@ -327,17 +327,26 @@ impl FailoverSimulation {
             is_exact,
             "{index_min:?} was archived by {until_ms}: {report:?}"
         );
-        let is_created_later = |loss: &Loss| {
-            matches!(loss, Loss::LeftOut { stream, .. }
-                if report.streams.iter().all(|it| it.name != *stream))
-        };
-        let is_whole =
-            report.tail.iter().all(is_created_later) && report.rebuilt_objects.is_empty();
+        let is_whole = report.tail.is_empty() && report.rebuilt_objects.is_empty();
         ensure!(
             is_whole,
             "objects for {until_ms} were deleted early: {report:?}"
         );
         Ok(())
+    }
+
+    /// Checks the State and all records of a plan, and returns that State.
+    async fn check_plan(&mut self, planned: &Recovery) -> anyhow::Result<State> {
+        let expected = self.state_at(planned.report().index.context("no index")?)?;
+        ensure!(
+            *planned.state() == expected,
+            "{:?} differs from {expected:?}",
+            planned.state()
+        );
+        self.stats.records += check_records(planned, &expected)
+            .await
+            .context("the plan")?;
+        Ok(expected)
     }
 
     /// Recovers from `copy`, and checks the result both as it was planned and as it was stored.
@@ -349,15 +358,7 @@ impl FailoverSimulation {
         let mut machine = self.writer[0].second_writer(SimDisk::new())?;
         machine.store = Arc::clone(&copy);
         let planned = machine.open_recovery(Arc::clone(&copy), options)?.await?;
-        let expected = self.state_at(planned.report().index.context("no index")?)?;
-        ensure!(
-            *planned.state() == expected,
-            "{:?} differs from {expected:?}",
-            planned.state()
-        );
-        self.stats.records += check_records(&planned, &expected)
-            .await
-            .context("the plan")?;
+        let expected = self.check_plan(&planned).await?;
 
         let report = machine.recover(options)?.await?;
         ensure!(

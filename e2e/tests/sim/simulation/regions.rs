@@ -8,6 +8,7 @@
 //! - A recovery from a shared bucket loses no position of an archived-only consumer.
 //! - The stream has every acknowledged record below the safe offsets, and all after a planned move.
 //! - The new Writer keeps archiving, and the old one is fenced by a descendant, but not by a sibling.
+//! - Each acknowledged record of a fenced Writer is in the new history or its bucket, or is reported.
 //! - A lost record that has reached the bucket can be salvaged for the rest of the run.
 //! - The [`erasures`] that a bucket knows of stay in effect, and no other record is erased.
 //! - All records stay readable while the [`keys`] are rotated, and no leaked key opens a later one.
@@ -423,6 +424,12 @@ impl RegionSimulation {
             self.regions[old].start_writer();
             self.regions[old].pusher.start()?;
             self.start_producer(old);
+            // A replica is killed before, while or after it hands in its records.
+            let time = POLL_INTERVAL.mul_f64(self.rng.random_range(0.0..4.0));
+            self.advance(time).await?;
+            let replica = &mut self.regions[old].writer[0];
+            replica.crash(CrashKind::PowerCut);
+            replica.start();
         }
         if matches!(incident, Incident::Isolation) {
             // The uploads succeed before their Writer can learn of the recovery.
@@ -442,11 +449,7 @@ impl RegionSimulation {
             .iter()
             .for_each(|it| it.allow_uploads(self.active));
         self.regions[old].stop_producer();
-        let end = Instant::now() + WAIT_TIMEOUT;
-        while !self.is_fenced(old).await? {
-            ensure!(Instant::now() < end, "the old Writer is not fenced");
-            self.advance(POLL_INTERVAL).await?;
-        }
+        Box::pin(self.check_hand_in(old)).await?;
 
         let has_appended = self.histories.lock().acknowledged_end(history) > acknowledged;
         self.count(RegionEvent::AppendToOldWriter, has_appended);

@@ -146,7 +146,12 @@ fn shared_with(guarded: &DeserializeGuard<Stream>) -> BTreeSet<String> {
 pub(super) fn authorized_namespaces(stream: &Stream) -> BTreeSet<String> {
     let own = stream.namespace().unwrap_or_default();
     let spec = &stream.spec;
-    let lists = [&spec.appenders, &spec.readers, &spec.managers];
+    let lists = [
+        &spec.appenders,
+        &spec.readers,
+        &spec.managers,
+        &spec.erasers,
+    ];
     let named = lists
         .into_iter()
         .flatten()
@@ -184,18 +189,18 @@ mod tests {
     #[test]
     fn stream_is_visible_in_own_and_listed_namespaces() {
         let index = StreamIndex::default();
-        for list in ["appenders", "managers", "readers"] {
+        for list in ["appenders", "erasers", "managers", "readers"] {
             index.insert(stream("bank", list, &listing(list, "shop")));
         }
         index.insert(stream("shop", "own", &listing("appenders", "shop")));
         index.insert(stream("web", "other", &listing("appenders", "shop2")));
         assert_eq!(
             visible(&index, "shop"),
-            ["appenders", "managers", "own", "readers"]
+            ["appenders", "erasers", "managers", "own", "readers"]
         );
         assert_eq!(
             visible(&index, "bank"),
-            ["appenders", "managers", "readers"]
+            ["appenders", "erasers", "managers", "readers"]
         );
         assert_eq!(
             (index.owned_by("shop").len(), index.owned_by("shop2").len()),

@@ -48,6 +48,7 @@ pub(crate) fn permissions(
         appenders: list("appenders", spec.appenders.as_ref().or(Some(&own_accounts)))?,
         readers: list("readers", spec.readers.as_ref().or(Some(&own_accounts)))?,
         managers: list("managers", spec.managers.as_ref())?,
+        erasers: list("erasers", spec.erasers.as_ref())?,
     })
 }
 
@@ -92,6 +93,7 @@ mod tests {
             appenders: own(),
             readers: own(),
             managers: Vec::new(),
+            erasers: Vec::new(),
         };
         assert_eq!(permissions(&stream("{}"), "td"), Ok(expected));
     }
@@ -107,7 +109,7 @@ mod tests {
         let stream = stream(
             "{appenders: [{namespace: web, serviceAccount: '*'}, {namespace: shop, serviceAccount: b},
               {namespace: '', serviceAccount: b}, {serviceAccount: a}], readers: [],
-              managers: [{serviceAccount: admin}]}",
+              managers: [{serviceAccount: admin}], erasers: [{serviceAccount: privacy}]}",
         );
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
         let expected = StreamPermissions {
@@ -118,6 +120,7 @@ mod tests {
             ]),
             readers: Vec::new(),
             managers: texts(&["spiffe://td/ns/shop/sa/admin"]),
+            erasers: texts(&["spiffe://td/ns/shop/sa/privacy"]),
         };
         assert_eq!(permissions(&stream, "td"), Ok(expected));
     }

@@ -445,25 +445,17 @@ impl ActionExecutor<'_> {
 
     /// Replaces the token of the outage. This comes before the call that the token has approved, so
     /// that a recovery is never repeated without the user, whatever crashes.
-    ///
-    /// Returns the options in the annotation `key`. If they are invalid, it reports that instead.
-    async fn use_approval(&self, key: &str) -> Result<Option<pb::RecoverRequest>, Error> {
-        let approval = self.parent.writer.annotations().get(key);
-        let options = parse_options(approval.map_or("", String::as_str));
+    async fn use_approval(&self, recovery_error: Option<String>) -> Result<(), Error> {
         let mut status = self.status();
         let start_time = status.outage.map_or_else(now, |outage| outage.start_time);
         let token = new_outage_token(self.parent.writer);
         status.outage = Some(Outage {
             start_time,
             token,
-            recovery_error: options.as_ref().err().cloned(),
+            recovery_error,
         });
         write_status(self.context, self.parent, &status).await?;
-        if let Err(note) = &options {
-            self.publish_event(EventType::Warning, "RecoveryRefused", note)
-                .await;
-        }
-        Ok(options.ok())
+        Ok(())
     }
 
     async fn recover(
@@ -473,8 +465,16 @@ impl ActionExecutor<'_> {
         declared_epoch: Option<u64>,
     ) -> Result<(), Error> {
         let replica = self.replica(ordinal)?;
-        let Some(options) = self.use_approval(annotation::RECOVER).await? else {
-            return Ok(());
+        let approval = self.parent.writer.annotations().get(annotation::RECOVER);
+        let options = parse_options(approval.map_or("", String::as_str));
+        self.use_approval(options.as_ref().err().cloned()).await?;
+        let options = match options {
+            Ok(options) => options,
+            Err(note) => {
+                self.publish_event(EventType::Warning, "RecoveryRefused", &note)
+                    .await;
+                return Ok(());
+            }
         };
         let request = pb::RecoverRequest {
             cluster_id: cluster_id.0.to_vec().into(),
@@ -493,13 +493,10 @@ impl ActionExecutor<'_> {
         ordinal: usize,
         epoch: u64,
     ) -> Result<(), Error> {
-        let Some(options) = self.use_approval(annotation::CONTINUE_FROM).await? else {
-            return Ok(());
-        };
+        self.use_approval(None).await?;
         let request = pb::ContinueFromSurvivorRequest {
             cluster_id: cluster_id.0.to_vec().into(),
             epoch,
-            allow_loss: options.allow_loss,
         };
         let started = self.replica(ordinal)?.call(request).await.map(drop);
         self.report_recovery(started, ordinal, "from its own log")
@@ -586,7 +583,7 @@ impl ActionExecutor<'_> {
             expected_ended_index: Some(ended_index),
         };
         self.replica(leader.slot.ordinal)?.call(request).await?;
-        let note = "Ended the recovery window; no recovery can end at an earlier time";
+        let note = "Ended the recovery window; no export can read an earlier time";
         self.publish_event(EventType::Normal, "RecoveryWindowEnded", note)
             .await;
         Ok(())

@@ -19,7 +19,7 @@ pub(super) fn parse_options(approval: &str) -> Result<pb::RecoverRequest, String
         let invalid = || {
             format!(
                 "invalid option {:?} in the approval; use {DRAIN_TOKEN}=DRAIN-TOKEN, {EPOCH}=N, \
-                 {ALLOW_LOSS}, {FROM_CHUNKS}, {TAKE_OVER} or a cluster id",
+                 {ALLOW_LOSS}, {TAKE_OVER} or a cluster id",
                 truncate(option, QUOTED_BYTES_MAX)
             )
         };
@@ -51,7 +51,7 @@ mod tests {
         };
         check("7", |_| {});
         check("7,07070707070707070707070707070707", |_| {});
-        check("billing-writer-0@7,allow-loss", |it| it.allow_loss = true);
+        check("7,allow-loss", |it| it.allow_loss = true);
         check("7,from-chunks", |it| it.from_chunks = true);
         check("7,epoch=0", |it| it.epoch = Some(0));
         check("7,take-over,drain=0:9:0123abcd", |it| {

@@ -679,7 +679,7 @@ fn recorded_voters(writer: &Writer) -> Vec<usize> {
 fn approval(writer: &Writer, token: &str) -> Option<Approval> {
     let annotated = |key: &str| writer.annotations().get(key);
     let survivor = annotated(annotation::CONTINUE_FROM).and_then(|value| value.split_once('@'));
-    match survivor.filter(|(_, used)| used.split(',').next() == Some(token)) {
+    match survivor.filter(|(_, used)| *used == token) {
         Some((pod, _)) => Some(Approval::ContinueFrom {
             ordinal: pod_ordinal(pod)?,
         }),

@@ -167,6 +167,8 @@ pub(crate) enum StallReason {
     VolumeDamaged {
         ordinal: usize,
     },
+    /// Volumes of a replaced Writer have the only copy of records, and their deletion needs approval.
+    KeptRecords,
     /// This replica failed to recover the data from the bucket, or was restarted while it tried.
     RecoveryFailed {
         ordinal: usize,

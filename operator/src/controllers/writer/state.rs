@@ -192,6 +192,8 @@ pub(crate) struct ObservedPod {
     pub(crate) is_settled: bool,
     pub(crate) is_terminating: bool,
     pub(crate) failure: Option<PodFailure>,
+    /// Whether its replica has last exited with records that it could not hand in.
+    pub(crate) has_kept_records: bool,
 }
 
 /// A reason why a replica cannot run on its volume, which no restart removes.
@@ -306,6 +308,13 @@ impl Slot {
         self.claim
             .as_ref()
             .is_some_and(|it| it.is_terminating || it.is_replacement_approved)
+    }
+
+    /// Returns whether the volume may have the only copy of records, which the user has not given up.
+    pub(crate) fn has_kept_records(&self) -> bool {
+        self.pod.as_ref().is_some_and(|pod| pod.has_kept_records)
+            && self.claim.is_some()
+            && !self.is_marked_for_replacement()
     }
 
     pub(crate) fn is_pod_ready(&self) -> bool {

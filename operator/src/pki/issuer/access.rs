@@ -56,9 +56,9 @@ struct AccessList {
 impl AccessList {
     fn from_stream(stream: Stream) -> Self {
         let spec = stream.spec;
-        // An omitted `managers` list grants no access, unlike the other two.
+        // An omitted list of managers or erasers grants no access, unlike the other two.
         let has_own_namespace = spec.appenders.is_none() || spec.readers.is_none();
-        let lists = [spec.appenders, spec.readers, spec.managers];
+        let lists = [spec.appenders, spec.readers, spec.managers, spec.erasers];
         Self {
             has_own_namespace,
             accounts: lists.into_iter().flatten().flatten().collect(),

@@ -221,11 +221,11 @@ impl Delivery {
         inputs: &Inputs<'_>,
     ) -> Option<Action> {
         let stored = self.stored()?;
-        if self.is_at_least_once()
+        if self.handler.follows_recoveries
             && stored.stream_id == stream.stream_id
             && stored.epoch != stream.epoch
         {
-            // The position has gone back with the records.
+            // A recovery has moved the stored position to the new epoch, so `stored` is outdated.
             self.forget_position();
             let error = "the Writer was recovered, querying the position again";
             return Some(self.back_off(error.to_owned(), inputs));

@@ -145,7 +145,7 @@ impl Delivery {
         if offsets_max == 0 {
             return Ok(Selection::WaitForSkip);
         }
-        let records_max = if self.posts_single_records() {
+        let records_max = if self.handler.has_request_per_record {
             // Each record has its own request, so a smaller push would fail in the same way.
             u64::from(UNSTORED_RECORDS_MAX)
         } else {
@@ -227,13 +227,20 @@ impl Delivery {
             is_move: content.omitted.is_some() || (content.records == 0 && passes_records),
         };
         let stream_next = self.buffer().map_or(Offset::START, ReadBuffer::stream_next);
+        let erased = self
+            .buffer()
+            .and_then(|it| it.erased_before(content.next.offset));
         let request = pb::PushRequest {
             batches: content.batches,
             stream_next_offset: stream_next.max(content.next.offset).get(),
             omitted: content.omitted,
+            erased: erased.map(|it| pb::OffsetRange {
+                base_offset: it.start.get(),
+                next_offset: it.end.get(),
+            }),
             ..cursor_request::empty(&self.key, base, content.next)
         };
-        let per_request = if self.posts_single_records() {
+        let per_request = if self.handler.has_request_per_record {
             1
         } else {
             content.records
@@ -293,7 +300,10 @@ impl Delivery {
     pub(crate) fn stop(&mut self, inputs: &Inputs<'_>) -> Option<(Position, Position)> {
         let stored = self.stored()?;
         let (next, _) = self.next_store()?;
+        // That store would not tell the application of erased records.
+        let passes_erased = self.buffer()?.erased_before(next.offset).is_some();
         self.report_stored(stored);
-        (inputs.has_lease && !self.is_at_gate(stored, inputs)).then_some((stored, next))
+        let may_store = inputs.has_lease && !passes_erased && !self.is_at_gate(stored, inputs);
+        may_store.then_some((stored, next))
     }
 }

@@ -46,10 +46,7 @@ impl Delivery {
         }
         let step = match result {
             Ok(response) => next_step(pushed, response.result),
-            Err(error) if self.is_at_least_once() => {
-                return self.handle_adapter_error(pushed, &error, push.took, inputs);
-            }
-            Err(error) => return Some(self.handle_error(pushed, &error, inputs)),
+            Err(error) => return self.handle_error(pushed, &error, push.took, inputs),
         };
         self.effects.push(Effect::Responded {
             outcome: step
@@ -79,19 +76,19 @@ impl Delivery {
         self.claims.is_last_unchecked = false;
         self.failures.has_failed_request = false;
         match step {
-            PushAction::Accepted(position)
-                if !self.is_at_least_once() && self.claims.needs_verification(pushed, position) =>
-            {
-                let pushed = pushed.clone();
-                self.claims.pending = Some(Claim {
-                    pushed,
-                    position,
-                    took,
-                });
-                None
-            }
             PushAction::Accepted(position) => {
-                self.claims.is_last_unchecked = pushed.records() > 0 && !self.is_at_least_once();
+                if self.handler.has_database {
+                    if self.claims.needs_verification(pushed, position) {
+                        let pushed = pushed.clone();
+                        self.claims.pending = Some(Claim {
+                            pushed,
+                            position,
+                            took,
+                        });
+                        return None;
+                    }
+                    self.claims.is_last_unchecked = pushed.records() > 0;
+                }
                 self.handle_accepted(pushed, position, took, inputs);
                 None
             }
@@ -171,7 +168,7 @@ impl Delivery {
             // The timeout applies to each request.
             let requests = u32::try_from(records)
                 .ok()
-                .filter(|_| self.posts_single_records());
+                .filter(|_| self.handler.has_request_per_record);
             let took = took / requests.unwrap_or(1);
             self.size
                 .record_accepted(records, took, self.settings.push_timeout);
@@ -233,7 +230,7 @@ impl Delivery {
     /// Reports an unexpected position, and what it says about the application's claims.
     fn record_mismatch(&mut self, pushed: &PushSummary, actual: Option<Position>) {
         let mut effect = Effect::Mismatch(actual);
-        match (pushed.base.filter(|_| !self.is_at_least_once()), actual) {
+        match (pushed.base.filter(|_| self.handler.has_database), actual) {
             (None, _) => {}
             (Some(base), Some(actual)) if has_advanced(base, actual) => {
                 if self.claims.has_regression() {
@@ -251,8 +248,8 @@ impl Delivery {
         self.effects.push(effect);
     }
 
-    /// Handles a failed push of an at-least-once subscription.
-    fn handle_adapter_error(
+    /// Handles a push that has ended with an error instead of a response.
+    fn handle_error(
         &mut self,
         pushed: &PushSummary,
         error: &application::Error,
@@ -278,19 +275,19 @@ impl Delivery {
             let wait = self.failures.delays.after_failure(inputs.entropy);
             return Some(Action::BackOff(wait));
         }
-        let first_only = pushed.first_only();
-        // Without batches, the endpoint has received none of the later records.
-        let pushed = if self.posts_batches {
-            pushed
-        } else {
-            &first_only
-        };
-        self.progress.push_records = pushed.records();
+        let first_only;
+        let mut pushed = pushed;
+        if self.handler.has_request_per_record {
+            // The first request has failed, so the later records were never sent.
+            first_only = pushed.first_only();
+            pushed = &first_only;
+            self.progress.push_records = pushed.records();
+        }
         if blames_record {
             return self.handle_record_failure(pushed, error, inputs);
         }
         let application::Error::NotReady { retry_after, .. } = error else {
-            let retry = self.handle_error(pushed, error, inputs);
+            let retry = self.handle_failure(pushed, error, inputs);
             if let application::Error::Failed { advice, .. } = error
                 && let Some(failed) = &mut self.failures.push
             {
@@ -342,8 +339,8 @@ impl Delivery {
         Some(self.retry_smaller(pushed, cause, &error, inputs))
     }
 
-    /// Handles a push without a response. If the application has applied it, the next push finds out.
-    fn handle_error(
+    /// Retries a push that may or may not have been applied. The next push finds out which.
+    fn handle_failure(
         &mut self,
         pushed: &PushSummary,
         error: &application::Error,

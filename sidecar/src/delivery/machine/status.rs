@@ -94,7 +94,7 @@ impl Delivery {
     }
 
     fn explain(&self, reason: &HaltReason, mut context: HaltContext) -> String {
-        context.is_at_least_once = self.is_at_least_once();
+        context.handler = self.handler;
         halt_message(&self.key, reason, &context)
     }
 
@@ -177,9 +177,9 @@ impl Delivery {
 
     pub(super) fn report_push(&mut self, content: &PushContent) {
         self.progress.activity = Activity::Pushing;
-        // The adapter has failed on one record, however many the retry has.
+        // If each record has its own request, only one has failed, however many the retry has.
         let is_retry = self.failures.push.is_some() && content.records > 0;
-        if !(is_retry && self.posts_single_records()) {
+        if !(is_retry && self.handler.has_request_per_record) {
             self.progress.push_records = content.records;
         }
     }

@@ -33,6 +33,8 @@ const RUN_OVERHEAD_BYTES: usize = 256;
 pub(super) struct HashedBatch {
     batch: Batch,
     records: Vec<HashedRecord>,
+    /// The offsets of the erased records, in ascending order.
+    erased: Vec<Offset>,
     /// The memory that the records need in the buffers of all shards.
     pub(super) buffered_bytes: usize,
 }
@@ -65,8 +67,10 @@ impl HashedBatch {
         }
         let runs = records.chunk_by(|a, b| a.shard == b.shard).count();
         let buffered_bytes = batch.records.len() + runs * RUN_OVERHEAD_BYTES;
+        let erased = records.iter().filter(|it| it.shard.is_none());
         Ok(Self {
             batch,
+            erased: erased.map(|it| it.offset).collect(),
             records,
             buffered_bytes,
         })
@@ -81,6 +85,14 @@ impl HashedBatch {
     pub(super) fn contains(&self, start: Position, position: Position) -> bool {
         (start.stream_id, start.epoch) == (position.stream_id, position.epoch)
             && (self.batch.base_offset..self.next_offset()).contains(&position.offset)
+    }
+
+    /// Returns the range from the first to the last erased record `within` these offsets.
+    fn erased(&self, within: Range<Offset>) -> Option<Range<Offset>> {
+        let first = self.erased.partition_point(|it| *it < within.start);
+        let end = self.erased.partition_point(|it| *it < within.end);
+        let found = self.erased.get(first..end)?;
+        Some(*found.first()?..Offset::new(found.last()?.get() + 1))
     }
 
     /// Returns one batch for each run of consecutive records of `shard`, from the offset `from` on.
@@ -179,6 +191,8 @@ pub(super) struct Inbox {
     pub(super) demand: Demand,
     /// The records that the shard has not collected yet.
     pub(super) batches: Vec<BufferedBatch>,
+    /// The range of the erased offsets after the shard's last record.
+    pub(super) erased: Option<Range<Offset>>,
     /// The totals after all scanned batches.
     totals: Totals,
     /// For each scanned batch with records that are not consumed yet, the offset after the last of
@@ -200,6 +214,7 @@ impl Inbox {
             scanned: position,
             demand: Demand::Refill,
             batches: Vec::new(),
+            erased: None,
             totals: Totals::default(),
             unconsumed: VecDeque::new(),
         }
@@ -212,9 +227,14 @@ impl Inbox {
         for run in hashed.runs(self.shard, self.scanned.offset) {
             let bytes = run.records.len() + RUN_OVERHEAD_BYTES;
             self.totals.own_bytes = self.totals.own_bytes.wrapping_add(bytes);
-            self.batches.push(BufferedBatch::copy(&run, permit));
+            self.note_erased(hashed, end.unwrap_or(self.scanned.offset)..run.base_offset);
+            self.add(&run, permit);
             end = Some(run.next_offset());
         }
+        self.note_erased(
+            hashed,
+            end.unwrap_or(self.scanned.offset)..hashed.next_offset(),
+        );
         self.totals.scanned_bytes = before.scanned_bytes.wrapping_add(hashed.buffered_bytes);
         self.unconsumed.extend(end.map(|end| (end, before)));
         self.scanned.offset = hashed.next_offset();
@@ -228,10 +248,21 @@ impl Inbox {
             self.unconsumed
                 .push_back((self.scanned.offset, self.totals));
             self.totals.own_bytes = self.totals.own_bytes.wrapping_add(batch.encoded_len());
-            self.batches
-                .push(BufferedBatch::copy(batch, &mut read.permit));
+            self.add(batch, &mut read.permit);
         }
         self.update_demand(limits);
+    }
+
+    fn add(&mut self, batch: &Batch, permit: &mut BytePermit) {
+        let mut copy = BufferedBatch::copy(batch, permit);
+        copy.erased_before = self.erased.take();
+        self.batches.push(copy);
+    }
+
+    fn note_erased(&mut self, hashed: &HashedBatch, gap: Range<Offset>) {
+        if let Some(found) = hashed.erased(gap) {
+            self.erased.get_or_insert(found.clone()).end = found.end;
+        }
     }
 
     /// Returns whether the shard has records that it has not consumed.

@@ -67,6 +67,7 @@ impl Fixture {
             call_timeout: DEADLINE,
         };
         let context = ReadContext {
+            erasures: crate::read::erasures::KnownErasures::default(),
             client: Client::new(options).unwrap(),
             fetcher: Some(writer.fetcher()),
             budget: ReadBudget::new(20 << 20).partition(6 << 20, 8),

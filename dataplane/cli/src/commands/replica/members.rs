@@ -20,8 +20,8 @@ use crate::output::{Output, pluralize, print_notice};
 const RAFT_PORT_OFFSET: u16 = 1;
 
 /// What to say about a replica for which [`has_lost_its_id`] holds.
-pub(super) const LOST_ID: &str = "did not finish joining, and its id went to another replica; stop \
-    it, empty its data directory and start it again";
+pub(super) const LOST_ID: &str = "did not finish joining, and its id went to another replica; \
+    restart it with a new data directory";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -311,7 +311,7 @@ async fn join(
         );
         ensure!(
             is_empty || Some(id) != replaced,
-            "the replica at {writer} still has the data of replica {id}; stop it, empty its data directory and start it again"
+            "the replica at {writer} still has the data of replica {id}; restart it with a new data directory"
         );
         let at_address = members
             .iter()

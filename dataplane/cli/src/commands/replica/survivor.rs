@@ -28,11 +28,7 @@ Examples:
 Use this only if the disks of a majority are gone for good. Records that only those replicas had are
 lost. The survivor fences them through the object store, becomes the only voter of a new epoch, and
 can then grow with `pyramid replica add`. The command is refused if the object store holds later
-records than the survivor; use `pyramid recover` then. It is safe to interrupt and to repeat.
-
-A Writer with only one replica that is refused, because its volume was rolled back or copied,
-continues in the same way. Start it with --read-only for this command, and without that flag
-afterwards. A refused Writer with several replicas needs `pyramid recover`.")]
+records than the survivor; use `pyramid recover` then. It is safe to interrupt and to repeat.")]
 pub(super) struct Args {
     /// Id of the surviving replica. Without it, nothing is changed.
     id: Option<u64>,
@@ -40,11 +36,6 @@ pub(super) struct Args {
     /// Continue from this replica although another survivor has a longer log.
     #[arg(long, requires = "id")]
     allow_behind: bool,
-
-    /// Continue a refused Writer with only one replica although the object store holds changes that
-    /// it lacks. Those are lost.
-    #[arg(long, requires = "id")]
-    allow_loss: bool,
 }
 
 /// Orders replicas by how advanced their logs are, as a Raft election does.
@@ -84,8 +75,12 @@ pub(super) async fn run(
         .with_context(|| format!("replica {id} does not respond, or is not listed in --admin"))?;
     let rpc = clients.client(address)?;
     let is_under_way = info.recovery.as_ref().is_some_and(|it| !it.step.is_empty());
-    let is_refused = info.peers.is_empty() && !info.fence.is_empty();
-    let is_done = info.epoch > 0 && info.peers.is_empty() && !info.starting && !is_refused;
+    ensure!(
+        !info.peers.is_empty() || info.fence.is_empty(),
+        "{}",
+        info.fence
+    );
+    let is_done = info.epoch > 0 && info.peers.is_empty() && !info.starting;
     if !is_under_way && !is_done {
         if let Some((_, starting)) = survivors.iter().find(|(_, info)| info.starting) {
             bail!("replica {} is still starting; retry", starting.node_id);
@@ -98,7 +93,6 @@ pub(super) async fn run(
         let request = pb::ContinueFromSurvivorRequest {
             cluster_id: info.cluster_id.clone(),
             epoch: info.epoch,
-            allow_loss: args.allow_loss,
         };
         let requested = rpc.call(request).await.map_err(admin_error);
         requested.with_context(|| format!("continue from replica {id}"))?;
@@ -106,7 +100,7 @@ pub(super) async fn run(
     let info = wait(&rpc)
         .await
         .with_context(|| format!("continue from replica {id}"))?;
-    print_result(&info, is_refused, output)
+    print_result(&info, output)
 }
 
 /// Returns the address and the status of each replica with data. If they are a minority, they get
@@ -205,11 +199,7 @@ fn print_survivors(
     )
 }
 
-fn print_result(
-    info: &pb::GetInfoResponse,
-    was_refused: bool,
-    output: &mut Output,
-) -> anyhow::Result<()> {
+fn print_result(info: &pb::GetInfoResponse, output: &mut Output) -> anyhow::Result<()> {
     let id = info.node_id;
     let epoch = info.epoch;
     let pb::Recovery {
@@ -217,13 +207,8 @@ fn print_result(
         stream_count,
         ..
     } = info.recovery.clone().unwrap_or_default();
-    let next_step = if was_refused {
-        "restart it without --read-only"
-    } else {
-        "grow it with `pyramid replica add`"
-    };
     let mut lines = vec![format!(
-        "replica {id} is the only voter of epoch {epoch}; {next_step}"
+        "replica {id} is the only voter of epoch {epoch}; grow it with `pyramid replica add`"
     )];
     for pb::RecoveredStream {
         name,

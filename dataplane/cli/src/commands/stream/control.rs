@@ -10,7 +10,6 @@ use pyramid_runtime::{Entropy, SystemEntropy, duration, millis, size};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::cursor::LOST_ADVICE;
 use super::erasures::{progress_json, progress_text};
 use super::permissions::{PermissionArgs, update_stream};
 use crate::admin::{CREATE_BATCH_LEN, create_request, grant_to_creator};
@@ -23,6 +22,7 @@ use crate::output::{
     known_time, pluralize, truncate_with_ellipsis, undo_hint,
 };
 use crate::records::offset::OffsetArg;
+use crate::recovery_report::LOST_CURSORS_ADVICE;
 
 /// How long `seal --wait` waits for the next chunk to be uploaded.
 const SHIP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -261,7 +261,7 @@ async fn seal_stream(
 Examples:
   pyramid stream trim orders 1000 --yes        # Discard records 0 to 999
 
-Only a recovery within the Writer's recovery window, an hour by default, gets the records back. By
+Only `pyramid export --until` gets the records back, within the recovery window of an hour by default. By
 default, they leave the object store within about three to six hours. A partly trimmed chunk stays
 unless it is a merged one. To remove its trimmed records too, use `pyramid stream erase`.")]
 pub(super) struct TrimArgs {
@@ -337,7 +337,7 @@ fn trim_question(info: &pb::StreamInfo, first_offset: u64) -> String {
 Examples:
   pyramid stream remove orders --yes
 
-Only a recovery within the Writer's recovery window, an hour by default, gets the records back. They
+Only `pyramid export --until` gets the records back, within the recovery window of an hour by default. They
 leave the object store after one to three such windows. The Writer's volume holds a copy until that
 part of the log is reused. On a Kubernetes cluster, the deletionPolicy of the Stream object decides
 whether the records are deleted. By default, they are retained.")]
@@ -509,7 +509,7 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
     };
     let cursors = if info.has_lost_cursors {
         format!(
-            "{}; the others were lost, so {LOST_ADVICE}",
+            "{}; the others were lost, so {LOST_CURSORS_ADVICE}",
             info.cursor_count
         )
     } else {

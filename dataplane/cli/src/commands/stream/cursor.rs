@@ -19,11 +19,7 @@ use crate::backend::{Backend, BackendArgs};
 use crate::certificates::IdentityArg;
 use crate::connection::{AccessMethod, WriterTarget, explain, explain_missing, get_stream};
 use crate::output::{Output, confirm, format_table, format_time, pluralize, print_notice};
-
-/// Explains the mark that `pyramid recover --from-chunks` leaves on a stream.
-pub(crate) const LOST_ADVICE: &str = "new cursors are refused; set the lost ones with `pyramid \
-                                      stream cursor set`, then run `pyramid stream cursor \
-                                      allow-new`";
+use crate::recovery_report::LOST_CURSORS_ADVICE;
 
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
@@ -121,7 +117,7 @@ pub(super) struct RemoveArgs {
 Examples:
   pyramid stream cursor allow-new orders --yes
 
-After `pyramid recover --from-chunks`, a stream has no cursors and creates none, because its
+After a rebuild from chunks, a stream has no cursors and creates none, because its
 producers would append all of their input again. First restore each cursor that was in use with
 `pyramid stream cursor set`.")]
 pub(super) struct AllowArgs {
@@ -162,7 +158,7 @@ async fn list(args: ListArgs, backend: Backend, output: &mut Output) -> anyhow::
     let cursors = stream.list().await?;
     if stream.has_lost_cursors {
         print_notice(&format!(
-            "{} has lost its cursors, so {LOST_ADVICE}",
+            "{} has lost its cursors, so {LOST_CURSORS_ADVICE}",
             stream.name
         ));
     }

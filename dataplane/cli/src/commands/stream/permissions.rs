@@ -29,9 +29,13 @@ pub(super) struct PermissionArgs {
     #[arg(long, value_name = "IDENTITY")]
     read: Vec<IdentityArg>,
 
-    /// Identity with permission to seal, trim and erase. Can be repeated.
+    /// Identity with permission to seal, trim, and change producers and cursors. Can be repeated.
     #[arg(long, value_name = "IDENTITY")]
     manage: Vec<IdentityArg>,
+
+    /// Identity with permission to erase records, which cannot be undone. Can be repeated.
+    #[arg(long, value_name = "IDENTITY")]
+    erase: Vec<IdentityArg>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -97,16 +101,19 @@ impl PermissionArgs {
             appenders: resolve_all(&self.append)?,
             readers: resolve_all(&self.read)?,
             managers: resolve_all(&self.manage)?,
+            erasers: resolve_all(&self.erase)?,
         })
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.append.is_empty() && self.read.is_empty() && self.manage.is_empty()
+        [&self.append, &self.read, &self.manage, &self.erase]
+            .iter()
+            .all(|it| it.is_empty())
     }
 
     fn check(&self) -> anyhow::Result<()> {
         if self.is_empty() {
-            bail!("specify at least one identity with --append, --read or --manage");
+            bail!("specify at least one identity with --append, --read, --manage or --erase");
         }
         Ok(())
     }
@@ -164,6 +171,7 @@ async fn change_permissions(
         change(&mut permissions.appenders, &listed.appenders);
         change(&mut permissions.readers, &listed.readers);
         change(&mut permissions.managers, &listed.managers);
+        change(&mut permissions.erasers, &listed.erasers);
     })
     .await?;
     print_permissions(name, &after, output)?;
@@ -179,7 +187,8 @@ async fn change_permissions(
         &before.managers,
         &after.managers,
         &listed.managers,
-    )
+    )?;
+    check_revoked("erase", &before.erasers, &after.erasers, &listed.erasers)
 }
 
 /// Fails if one of the `changed` identities is not in `after`, but a wildcard still covers it.
@@ -260,12 +269,14 @@ fn print_permissions(
         appenders,
         readers,
         managers,
+        erasers,
     } = permissions;
     let mut lines = vec![format!("stream {name}")];
     for (permission, list) in [
         ("append", appenders),
         ("read", readers),
         ("manage", managers),
+        ("erase", erasers),
     ] {
         let first = list.first().map_or("<none>", String::as_str);
         lines.push(format!("  {permission:<8}{first}"));
@@ -280,6 +291,7 @@ fn print_permissions(
         "appenders": appenders,
         "readers": readers,
         "managers": managers,
+        "erasers": erasers,
     });
     output.print_all(lines, [json])
 }
@@ -287,7 +299,7 @@ fn print_permissions(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::grant_all;
+    use crate::admin::grant_ordinary;
 
     fn ids(names: &[&str]) -> Vec<String> {
         names
@@ -306,12 +318,12 @@ mod tests {
     }
 
     #[test]
-    fn grant_all_adds_each_permission_once() {
+    fn ordinary_permissions_are_added_once_without_erase() {
         let mut permissions = pb::StreamPermissions {
             readers: ids(&["a"]),
             ..pb::StreamPermissions::default()
         };
-        grant_all(&mut permissions, &"spiffe://td/a".parse().unwrap());
+        grant_ordinary(&mut permissions, &"spiffe://td/a".parse().unwrap());
         let appenders = ids(&["a"]);
         let readers = ids(&["a"]);
         let managers = ids(&["a"]);
@@ -320,7 +332,8 @@ mod tests {
             pb::StreamPermissions {
                 appenders,
                 readers,
-                managers
+                managers,
+                erasers: Vec::new(),
             }
         );
     }

@@ -5,7 +5,7 @@ use futures::StreamExt;
 use pyramid_client::read::{Options, ReadEvent, Start};
 use pyramid_client::{Client, Reader};
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Batch, Offset, Position, StreamName};
+use pyramid_protocol::{Batch, Offset, Position};
 
 use crate::connection::{AccessMethod, DISCONNECT_TIMEOUT, read_error};
 use crate::output::{Output, ProgressIndicator, print_notice, print_record};

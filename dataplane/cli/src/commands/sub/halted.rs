@@ -1,7 +1,7 @@
 //! `pyramid sub halted`: lists what needs attention after a recovery, and moves the chosen
 //! subscriptions to their safe offsets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use clap::ArgGroup;
@@ -69,6 +69,7 @@ pub(super) struct HaltedArgs {
 
 const DIVERGED: &str = "DIVERGED";
 const OMITTED: &str = "OMITTED";
+const UNKNOWN: &str = "UNKNOWN";
 
 /// One line of the list. The fields are the JSON output.
 #[derive(Debug, Default, Serialize)]
@@ -132,6 +133,26 @@ pub(super) async fn run(
     Ok(())
 }
 
+/// Returns those of `names` that are halted, and the others that may be.
+pub(crate) async fn find_halts(
+    backend: BackendArgs,
+    names: &[String],
+) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+    let mut client = SubscriptionClient::open(backend).await?;
+    let listed = client.list(true, STREAM_ROWS_MAX).await?;
+    let rows_of = |it: &Subscription| (it.summary.name.full_name(), rows(it, None));
+    let listed: BTreeMap<_, _> = listed.iter().map(rows_of).collect();
+    let (mut halted, mut unknown) = (Vec::new(), Vec::new());
+    for name in names {
+        match listed.get(name) {
+            Some(rows) if rows.is_empty() => {}
+            Some(rows) if rows.iter().any(|it| it.state != UNKNOWN) => halted.push(name.clone()),
+            Some(_) | None => unknown.push(name.clone()),
+        }
+    }
+    Ok((halted, unknown))
+}
+
 /// Returns the rows of a subscription, with the results of its `plan`. It has none only if it is known
 /// not to be halted.
 fn rows(subscription: &Subscription, plan: Option<&MovePlan>) -> Vec<HaltRow> {
@@ -167,7 +188,7 @@ fn rows(subscription: &Subscription, plan: Option<&MovePlan>) -> Vec<HaltRow> {
             rows.push(row(Some(&halt.stream), state, halt.message.clone()));
         }
     }
-    rows.extend(uncertainty(subscription).map(|cause| row(None, "UNKNOWN", cause.to_owned())));
+    rows.extend(uncertainty(subscription).map(|cause| row(None, UNKNOWN, cause.to_owned())));
     rows
 }
 

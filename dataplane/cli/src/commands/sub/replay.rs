@@ -24,7 +24,7 @@ Examples:
 The endpoint gets the records from there on again, with the same event ids. Skips still apply. This
 needs no pause and no running Pod.
 
-A shard that has not come that far stays where it is. After `pyramid recover --from-chunks`, and in a
+A shard that has not come that far stays where it is. After a rebuild from chunks, and in a
 recreated stream, this chooses the start, so the records before it are not delivered.
 
 On a cluster, this connects to the Writer as a service account that may use the Subscription: the

@@ -207,6 +207,7 @@ impl Probe {
             // JavaScript cannot decode a higher number.
             stream_next_offset: (next.offset + 1_000).min(PROBE_OFFSET),
             omitted: None,
+            erased: None,
             cursor: stream.cursor(),
             positions: [(stream.cursor(), next)].into(),
             // The client sets it.
@@ -491,6 +492,7 @@ impl Probe {
             next: base.or(Some(at)),
             stream_next_offset: push.stream_next_offset,
             omitted: None,
+            erased: None,
             cursor: push.cursor.clone(),
             positions: [(push.cursor.clone(), base.unwrap_or(at))].into(),
             timeout_ms: 0,

@@ -1,5 +1,7 @@
 //! Azure Blob Storage. Objects are block blobs, and the version of one is its `ETag`.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use ::object_store::{
     ObjectMeta,
     azure::{AzureAuthorizer, MicrosoftAzure, MicrosoftAzureBuilder},
@@ -25,6 +27,8 @@ pub(in crate::object_store) struct Azure {
     /// The URL of the storage account, without a trailing slash.
     account_url: String,
     container: String,
+    /// Whether a put has returned a version id.
+    is_versioned: AtomicBool,
 }
 
 /// Creates a store for the container in `settings` without contacting it.
@@ -46,6 +50,7 @@ pub(in crate::object_store) fn open(
         account: account.to_owned(),
         account_url,
         container: settings.bucket.clone(),
+        is_versioned: AtomicBool::new(false),
     };
     Ok(CloudStore::new(azure, transport, settings))
 }
@@ -120,6 +125,8 @@ impl Service for Azure {
             Condition::Unchanged(version) => request.header(header::IF_MATCH, version.as_str()),
         };
         let response = self.send(connection, request, Upload::new([bytes])).await?;
+        let has_version = response.headers().contains_key("x-ms-version-id");
+        self.is_versioned.fetch_or(has_version, Ordering::Relaxed);
         let etag = response
             .headers()
             .get(header::ETAG)
@@ -142,5 +149,9 @@ impl Service for Azure {
 
     fn version(meta: &ObjectMeta) -> Option<&str> {
         meta.e_tag.as_deref()
+    }
+
+    fn keeps_versions(&self) -> bool {
+        self.is_versioned.load(Ordering::Relaxed)
     }
 }

@@ -94,6 +94,23 @@ async fn azure_upload_has_its_condition_and_checksum() {
 }
 
 #[tokio::test]
+async fn azure_version_id_shows_that_versions_are_kept() {
+    for (header, expected) in [("x-ms-request-id", false), ("x-ms-version-id", true)] {
+        let server = TestServer::start(move |_| {
+            let response = CannedResponse::new(201, "").with_header("etag", "\"8\"");
+            response.with_header(header, "1")
+        })
+        .await;
+        let (store, _dir) = open(AZURE, &server).await;
+        store
+            .put(&key("a"), "abc".into(), Condition::None)
+            .await
+            .unwrap();
+        assert_eq!(store.keeps_versions(), expected, "{header}");
+    }
+}
+
+#[tokio::test]
 async fn errors_name_their_cause_and_are_not_retried() {
     for (url, status, code, is_transient, expected) in [
         (GCS, 404, "NoSuchKey", false, "object a not found"),

@@ -95,6 +95,17 @@ async fn expiring_object_is_stored_and_reported() {
 }
 
 #[tokio::test]
+async fn version_id_shows_that_the_bucket_keeps_versions() {
+    for (id, expected) in [("null", false), ("3HL4kqtJlcpXroDTDmJ", true)] {
+        let (store, _server, _keys) =
+            store(move |_| put_ok_reply().with_header("x-amz-version-id", id)).await;
+        let body = Bytes::from_static(b"the body");
+        store.put(&key("a"), body, Condition::None).await.unwrap();
+        assert_eq!(store.keeps_versions(), expected, "{id}");
+    }
+}
+
+#[tokio::test]
 async fn put_sends_condition_and_signed_checksum() {
     let (store, server, _keys) = store(|_| put_ok_reply()).await;
     let version = Version::new(ETAG);

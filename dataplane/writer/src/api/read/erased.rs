@@ -3,11 +3,10 @@
 //! It applies every rule, even of a complete erasure, because a read may still have the old chunk open.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use pyramid_protocol::pb::v1::Refusal;
 use pyramid_protocol::{StoredBatch, batch};
-use pyramid_state::{Erasures, Stream};
+use pyramid_state::{ErasureRules, Stream};
 use pyramid_storage::KeyDigester;
 
 use super::failures::member_refusal;
@@ -16,7 +15,7 @@ use crate::objects::store;
 
 /// The erasures of a stream, and the key to apply them.
 pub(super) struct Mask {
-    erasures: Arc<Erasures>,
+    rules: ErasureRules,
     digester: KeyDigester,
 }
 
@@ -27,10 +26,10 @@ impl Mask {
         stream: &Stream,
         batches: &[StoredBatch],
     ) -> Result<Option<Self>, Refusal> {
-        match &stream.erasures {
-            Some(erasures) if batches.iter().any(|it| erasures.may_select(&offsets(it))) => {
+        match stream.erasures.as_ref().map(|it| &it.rules) {
+            Some(rules) if batches.iter().any(|it| rules.may_select(&offsets(it))) => {
                 Ok(Some(Self {
-                    erasures: Arc::clone(erasures),
+                    rules: rules.clone(),
                     digester: key_digester(member, stream)?,
                 }))
             }
@@ -41,13 +40,12 @@ impl Mask {
     /// Replaces the erased records. This hashes every key, so it must not run on a serving thread.
     pub(super) fn apply(self, batches: &mut [StoredBatch]) -> Result<(), batch::Error> {
         let Self {
-            erasures,
+            rules,
             mut digester,
         } = self;
         for batch in batches {
-            if erasures.may_select(&offsets(batch))
-                && let Some(erased) =
-                    erasures.erase(&batch.to_plain()?, |key| digester.digest(key))?
+            if rules.may_select(&offsets(batch))
+                && let Some(erased) = rules.erase(&batch.to_plain()?, |key| digester.digest(key))?
             {
                 *batch = erased.into();
             }

@@ -91,6 +91,7 @@ pub(crate) fn class_and_level(command: &Command) -> (EntryClass, u32) {
         | Command::StartErasurePass(_)
         | Command::ErasureScanned(_)
         | Command::ErasureCompleted(_)
+        | Command::DropErasureRules(_)
         | Command::RemoveProducers(_)
         | Command::SweepAdvanced(_) => (EntryClass::Trim, 1),
         Command::CreateStream(_)

@@ -141,7 +141,7 @@ impl Consensus {
         };
         Some(format!(
             "replica {} was removed from its Writer, according to {source}; if the leader does not \
-             list it, stop it and delete its data directory, after which `pyramid replica add` can \
+             list it, restart it with a new data directory, after which `pyramid replica add` can \
              add the machine again",
             self.node_id()
         ))

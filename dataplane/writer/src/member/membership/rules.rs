@@ -55,7 +55,7 @@ impl ClusterView {
             self.state.removed_node_ids().contains(&id) || id < first_node_id(self.state.epoch());
         if known.is_some() || is_retired {
             return Err(bad_request(format!(
-                "the id {id} has been used before; empty the data directory of the replica at {}, \
+                "the id {id} has been used before; give the replica at {} a new data directory, \
                  and add it again",
                 node.writer_address
             )));

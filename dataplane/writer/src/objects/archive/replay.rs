@@ -23,6 +23,8 @@ pub(crate) enum RejectedObject {
     Forged,
     /// It contradicts the applied entries.
     OtherHistory,
+    /// Its entries may never have been committed.
+    Uncommitted,
 }
 
 /// This version does not decide an entry as the Writer did. The replay must be dropped.
@@ -88,7 +90,9 @@ impl Replay {
         &self,
         archive: &'a Archive,
     ) -> Result<TrustedEntries<'a>, RejectedObject> {
-        if archive.name.first > self.state.next_index() {
+        if archive.uncommitted_term.is_some() {
+            Err(RejectedObject::Uncommitted)
+        } else if archive.name.first > self.state.next_index() {
             Err(RejectedObject::AfterGap)
         } else if self.state.is_kek_retired(&archive.kek_id) {
             Err(RejectedObject::Forged)

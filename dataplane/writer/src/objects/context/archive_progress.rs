@@ -109,7 +109,7 @@ impl ArchiveProgress {
                 first_index = next,
                 last_index = first - 1,
                 "skipping log entries that a snapshot includes, but that the archive may lack; \
-                 `pyramid verify` shows whether --until is affected"
+                 `pyramid verify` shows whether `export --until` is affected"
             );
             positions.next = Some(first);
             positions.since_ms = None;

@@ -3,16 +3,18 @@
 //! These are replaced and trimmed chunks, the sources of merges, and failed uploads. The cleaner
 //! deletes them too, but later, and it gives up on one that the store refuses to delete.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeSet, VecDeque};
 
 use pyramid_protocol::pb::stored::v1::ErasureCompleted;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::{Offset, StreamId};
+use pyramid_runtime::audit::{Event, Outcome};
+use pyramid_runtime::net::Peer;
 use pyramid_state::{ControlRefusal, Erasures, Extent as _, State, Stream};
 use pyramid_storage::chunk::{self, Chunk};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::{ObjectKey, object_store};
+use tokio::task::yield_now;
 
 use super::plan::{STEP_CHUNKS_MAX, StepBudget};
 use super::scan::SearchOutcome;
@@ -25,7 +27,7 @@ use crate::objects::store::index::{self, READS_MAX, sections};
 
 impl Eraser {
     /// Checks the next objects after `listed` and advances it. After the last one, it completes the
-    /// pass. `erasures` must be those for which all waits have ended.
+    /// oldest scanned pass of `erasures`, for which all waits must have ended.
     pub(super) async fn complete(
         &self,
         id: StreamId,
@@ -33,7 +35,9 @@ impl Eraser {
         listed: &mut Option<(u64, ObjectKey)>,
     ) -> Result<(), StepError> {
         let store = &self.uploader.chunks;
-        let revision = erasures.revision;
+        let changed = || Error::Refused(ControlRefusal::IndexChanged);
+        let pass = *erasures.scanned.first().ok_or_else(changed)?;
+        let revision = pass.revision;
         listed.take_if(|it| it.0 != revision);
         let (_, after) =
             listed.get_or_insert((revision, store.names.before_offset(id, Offset::START)));
@@ -42,19 +46,13 @@ impl Eraser {
         let listing = store.list_after(id, after).await?;
         // State is read after the listing, so it has the key of every listed chunk.
         let state = self.uploader.handle.view.read(|state, _| state.clone());
-        let stream = state
-            .stream(id)
-            .filter(|it| {
-                it.erasures
-                    .as_ref()
-                    .is_some_and(|it| it.revision == revision)
-            })
-            .ok_or(Error::Refused(ControlRefusal::IndexChanged))?;
-        // A snapshot may still need a chunk that only the requests of the next pass affect.
-        let rules = Arc::new(Erasures {
-            enforced: erasures.enforced.clone(),
-            ..Erasures::default()
-        });
+        let stream = state.stream(id).ok_or_else(changed)?;
+        let erasures = stream.erasures.as_deref();
+        let erasures = erasures
+            .filter(|it| it.scanned.first() == Some(&pass))
+            .ok_or_else(changed)?;
+        // A snapshot may still need a chunk that only the requests of a later pass affect.
+        let rules = (erasures, pass.request_count);
         let mut scanned = ScannedChunks::default();
         let mut budget = StepBudget::new(STEP_CHUNKS_MAX);
         for object in listing.objects {
@@ -66,7 +64,7 @@ impl Eraser {
                     if !budget.admit(object.len) {
                         return Ok(());
                     }
-                    match Box::pin(self.delete_if_affected(&state, stream, &rules, name)).await {
+                    match Box::pin(self.delete_if_affected(&state, stream, rules, name)).await {
                         Err(StepError::Failed(Error::Store(object_store::Error::Refused {
                             ..
                         }))) => {
@@ -81,15 +79,19 @@ impl Eraser {
         if listing.more {
             return Ok(());
         }
-        let stream_id = id.get();
-        let completed = ErasureCompleted {
-            stream_id,
+        let completed = Command::ErasureCompleted(ErasureCompleted {
+            stream_id: id.get(),
             revision,
-        };
-        self.uploader
-            .command(Command::ErasureCompleted(completed))
-            .await?;
-        let requests = erasures.pass.as_ref().map_or(0, |it| it.request_count);
+            bucket_keeps_versions: store.store.keeps_versions(),
+        });
+        let mut audit = CompletionAudit::of(stream, erasures);
+        let requests = audit.events.len();
+        let result = self.uploader.command(completed).await;
+        if matches!(result, Err(Error::Refused(_))) {
+            audit.events.clear();
+        }
+        result?;
+        audit.confirm().await;
         tracing::info!(stream = %stream.name, requests, "completed an erasure");
         Ok(())
     }
@@ -125,7 +127,7 @@ impl Eraser {
         &self,
         state: &State,
         stream: &Stream,
-        rules: &Arc<Erasures>,
+        rules: (&Erasures, u64),
         name: ChunkName,
     ) -> Result<(), StepError> {
         let key = self.uploader.chunks.names.chunk(&name);
@@ -167,13 +169,16 @@ impl Eraser {
     async fn search_listed(
         &self,
         stream: &Stream,
-        rules: &Arc<Erasures>,
+        (erasures, request_count): (&Erasures, u64),
         name: ChunkName,
     ) -> Result<SearchOutcome, Error> {
         let store = &self.uploader.chunks;
         let key = store.names.chunk(&name);
         // The name does not show where the chunk ends.
-        if !rules.may_select(&(name.base_offset.get()..u64::MAX)) {
+        if !erasures
+            .rules
+            .may_select(&(name.base_offset.get()..u64::MAX))
+        {
             return Ok(SearchOutcome::Clean);
         }
         let stream_key = store.stream_key(stream).map_err(Error::Key)?;
@@ -184,14 +189,61 @@ impl Eraser {
                 .and_then(|it| it.to_ref(&head, name.r))
                 .filter(|it| store.names.chunk_of(stream.id, it) == key);
             match found {
-                Some(it) if rules.may_select(&it.offsets()) => {
-                    return self.search(stream, rules, &it).await;
+                Some(it) if erasures.rules.may_select(&it.offsets()) => {
+                    return self.search(stream, erasures, request_count, &it).await;
                 }
                 Some(_) => return Ok(SearchOutcome::Clean),
                 None => {}
             }
         }
         Ok(SearchOutcome::Lost)
+    }
+}
+
+/// The audit lines of the requests that a pass completes. Those that remain when this value is dropped
+/// are written then, because the end of a term does not stop a command that is already proposed.
+///
+/// The lines are not limited, because they outlast the receipts, and each has cost a request.
+struct CompletionAudit {
+    events: VecDeque<Event>,
+    outcome: Outcome,
+}
+
+impl CompletionAudit {
+    fn of(stream: &Stream, erasures: &Erasures) -> Self {
+        let events = erasures.completing().map(|(receipt, erased_records)| {
+            Event::new("CompleteErasure")
+                .stream(stream.name.as_str())
+                .detail("id", receipt.id)
+                .optional("erased_records", erased_records)
+        });
+        Self {
+            events: events.collect(),
+            outcome: Outcome::Unknown,
+        }
+    }
+
+    async fn confirm(mut self) {
+        self.outcome = Outcome::Ok;
+        while self.write_next() {
+            yield_now().await;
+        }
+    }
+
+    /// Returns `false` if no line was left.
+    fn write_next(&mut self) -> bool {
+        let Some(mut event) = self.events.pop_front() else {
+            return false;
+        };
+        event.outcome = self.outcome;
+        event.write(&Peer::default());
+        true
+    }
+}
+
+impl Drop for CompletionAudit {
+    fn drop(&mut self) {
+        while self.write_next() {}
     }
 }
 

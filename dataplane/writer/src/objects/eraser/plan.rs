@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use pyramid_state::{OffsetSet, Stream};
+use pyramid_protocol::pb::stored::v1::ErasurePass;
+use pyramid_state::{ErasureScan, Stream};
 
 use crate::objects::archive::window;
 use crate::objects::context::erasure_status::ErasureStatus;
@@ -51,6 +52,8 @@ pub(super) struct Observation {
     pub(super) storing_member: Option<u64>,
     /// Such a member that is unreachable.
     pub(super) absent_member: Option<u64>,
+    /// Whether the stream's last step was [`Step::Complete`].
+    pub(super) was_completing: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -62,6 +65,7 @@ pub(super) enum Step {
     /// Searches the first chunks at these offsets. The range is empty if the index has none left.
     Scan(Range<u64>),
     Complete,
+    DropRules,
 }
 
 impl Step {
@@ -69,19 +73,18 @@ impl Step {
         match self {
             Self::Wait(status) => status.clone(),
             Self::Start | Self::Ship(_) | Self::Scan(_) => ErasureStatus::Scanning,
-            Self::Complete => ErasureStatus::Deleting,
+            Self::Complete | Self::DropRules => ErasureStatus::Deleting,
         }
     }
 }
 
-/// Returns `None` unless the stream is erasing.
+/// Returns `None` unless the stream needs the eraser.
 pub(super) fn next_step(
     stream: &Stream,
     observed: &Observation,
     settings: &ShipperSettings,
 ) -> Option<Step> {
-    let erasures = stream.erasures.as_ref()?;
-    let since_ms = erasures.since_ms()?;
+    let erasures = stream.erasures.as_ref().filter(|_| stream.needs_eraser())?;
     // A drained Writer changes no object, so that a copy of them is complete.
     if observed.is_drained {
         return Some(Step::Wait(ErasureStatus::Drained));
@@ -90,18 +93,31 @@ pub(super) fn next_step(
     if observed.is_log_full {
         return Some(Step::Wait(ErasureStatus::LogFull));
     }
-    let Some(pass) = &erasures.pass else {
-        let is_due = has_elapsed(since_ms, observed.running_ms, window::pass_delay(settings));
-        return Some(if is_due {
-            Step::Start
-        } else {
-            Step::Wait(ErasureStatus::Queued)
-        });
-    };
-    if pass.scanned_index.is_none() {
-        return Some(next_scan(stream, &pass.unscanned));
+    if stream.has_obsolete_rules() {
+        return Some(Step::DropRules);
     }
-    let has_left_window = observed.barrier >= pass.scanned_index
+    let is_due =
+        |since_ms| has_elapsed(since_ms, observed.running_ms, window::pass_delay(settings));
+    let scanning = match &erasures.scan {
+        Some(scan) => Some(next_scan(stream, scan)),
+        None => erasures
+            .waiting_since_ms
+            .is_some_and(is_due)
+            .then_some(Step::Start),
+    };
+    let oldest = erasures.scanned.first();
+    let completing = oldest.map(|pass| next_completion(pass, observed, settings));
+    // The two take turns, so that neither a long scan nor a blocked listing stops the other.
+    let step = if completing == Some(Step::Complete) && !observed.was_completing {
+        completing
+    } else {
+        scanning.or(completing)
+    };
+    Some(step.unwrap_or(Step::Wait(ErasureStatus::Queued)))
+}
+
+fn next_completion(pass: &ErasurePass, observed: &Observation, settings: &ShipperSettings) -> Step {
+    let has_left_window = observed.barrier >= Some(pass.scanned_index)
         && has_elapsed(pass.scanned_ms, observed.running_ms, settings.delete_wait);
     // The causes that need a person come before those that only need time.
     let causes = [
@@ -115,23 +131,17 @@ pub(super) fn next_step(
             .is_none()
             .then_some(ErasureStatus::Deleting),
     ];
-    Some(
-        causes
-            .into_iter()
-            .flatten()
-            .next()
-            .map_or(Step::Complete, Step::Wait),
-    )
+    let cause = causes.into_iter().flatten().next();
+    cause.map_or(Step::Complete, Step::Wait)
 }
 
-fn next_scan(stream: &Stream, unscanned: &OffsetSet) -> Step {
+fn next_scan(stream: &Stream, scan: &ErasureScan) -> Step {
     // The oldest chunk may have erased records below the first offset.
     let start = stream.index_start().get();
-    let end = unscanned.end();
-    let next = unscanned.ranges().find(|it| it.end > start);
-    match next.map(|it| it.start.max(start)) {
-        Some(from) if from >= stream.shipped.get() => Step::Ship(end),
-        from => Step::Scan(from.unwrap_or(end)..end),
+    let end = scan.end();
+    match scan.unscanned_within(&(start..end)) {
+        Some(offsets) if offsets.start >= stream.shipped.get() => Step::Ship(end),
+        offsets => Step::Scan(offsets.unwrap_or(end..end)),
     }
 }
 
@@ -149,15 +159,19 @@ mod tests {
 
     const START: Command = Command::StartErasurePass(StartErasurePass { stream_id: ORDERS });
 
+    fn erase(key: u8) -> Command {
+        Command::Erase(Erase {
+            stream_id: ORDERS,
+            next_offset: 3,
+            key_digests: vec![vec![key; 16].into()],
+            ..Default::default()
+        })
+    }
+
     /// Returns a log in which a key was erased from three unshipped records at the running time 0.
     fn requested() -> TestLog {
         let mut log = TestLog::with_orders(3);
-        log.command(Command::Erase(Erase {
-            stream_id: ORDERS,
-            next_offset: 3,
-            key_digests: vec![vec![1_u8; 16].into()],
-            ..Default::default()
-        }));
+        log.command(erase(1));
         log
     }
 
@@ -244,5 +258,32 @@ mod tests {
             it.absent_member = Some(3);
         });
         assert_eq!(early, Step::Wait(Replica(3)));
+    }
+
+    #[test]
+    fn next_pass_scans_while_the_previous_one_waits_or_lists() {
+        let mut log = requested();
+        log.command(START);
+        ship(&mut log);
+        log.command(Command::ErasureScanned(ErasureScanned {
+            stream_id: ORDERS,
+            revision: 1,
+            next_offset: 3,
+        }));
+        log.command(erase(2));
+        let steps = [999, 1_000].map(|ms| step_at(&log, ms));
+        assert_eq!(steps, [Step::Wait(RecoveryWindow), Step::Start]);
+        log.command(START);
+        let steps = [false, true].map(|was_completing| {
+            let observed = Observation {
+                running_ms: 6_000,
+                has_abandoned: Some(false),
+                barrier: Some(u64::MAX),
+                was_completing,
+                ..Observation::default()
+            };
+            next_step(log.orders(), &observed, &TEST_SETTINGS).unwrap()
+        });
+        assert_eq!(steps, [Step::Complete, Step::Scan(0..3)]);
     }
 }

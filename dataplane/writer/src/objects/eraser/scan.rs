@@ -1,14 +1,15 @@
 //! Searches the chunks of the index, and replaces those that have erased records.
 //!
 //! A step commits its replacements before its progress. A crash therefore leaves only orphans, and
-//! chunks that are searched twice.
+//! chunks that are searched twice. The counts are a part of the replacement, so each is added once.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
 use pyramid_protocol::pb::stored::v1::command::Command;
-use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced, ErasureScanned};
+use pyramid_protocol::pb::stored::v1::{ChunkRef, ChunksReplaced, ErasedCount, ErasureScanned};
 use pyramid_protocol::{Offset, StreamId};
 use pyramid_runtime::Priority;
 use pyramid_state::{ControlRefusal, Erasures, Extent as _, Stream};
@@ -23,11 +24,14 @@ use crate::objects::context::erasure_status::ErasureStatus;
 use crate::objects::context::error::Error;
 use crate::objects::store::index::{self, READS_MAX, Section, sections};
 
+/// The number of erased records by the number of their request.
+type Counts = BTreeMap<u64, u64>;
+
 /// The result of searching one chunk.
 pub(super) enum SearchOutcome {
     Clean,
     /// It has erased records. This is a copy without them, which is not stored yet.
-    Affected(Box<EncryptedChunk>, ChunkPermit),
+    Affected(Box<EncryptedChunk>, Counts, ChunkPermit),
     /// It is missing or damaged.
     Lost,
 }
@@ -37,7 +41,7 @@ impl Eraser {
     pub(super) async fn scan(
         &self,
         stream: &Stream,
-        erasures: &Arc<Erasures>,
+        erasures: &Erasures,
         offsets: Range<u64>,
         chunks_max: usize,
     ) -> Result<(), StepError> {
@@ -51,10 +55,11 @@ impl Eraser {
                 read => chunks = read?,
             }
         }
-        if let Some(pass) = &erasures.pass {
-            chunks.retain(|it| pass.unscanned.overlaps(&it.offsets()));
+        if let Some(scan) = &erasures.scan {
+            chunks.retain(|it| scan.unscanned_within(&it.offsets()).is_some());
         }
         let mut rewritten = Vec::new();
+        let mut counts = Counts::new();
         let mut budget = StepBudget::new(chunks_max);
         let mut result = Ok(());
         for (count, source) in chunks.into_iter().enumerate() {
@@ -62,7 +67,7 @@ impl Eraser {
                 next_offset = source.base_offset;
                 break;
             }
-            match Box::pin(self.rewrite(stream, erasures, &source)).await {
+            match Box::pin(self.rewrite(stream, erasures, &source, &mut counts)).await {
                 Ok(copy) => rewritten.extend(copy.map(|copy| (source, copy))),
                 Err(error) if count == 0 => return Err(error),
                 // The progress is kept, or an unreliable store would never let a step finish.
@@ -75,7 +80,7 @@ impl Eraser {
                 }
             }
         }
-        Box::pin(self.replace(stream.id, rewritten)).await?;
+        Box::pin(self.replace(stream.id, rewritten, counts)).await?;
         let scanned = ErasureScanned {
             stream_id: stream.id.get(),
             revision: erasures.revision,
@@ -87,18 +92,22 @@ impl Eraser {
         result
     }
 
-    /// Stores a copy of a chunk without its erased records, if it has any.
+    /// Stores a copy of a chunk without its erased records, if it has any, and adds them to `counts`.
     async fn rewrite(
         &self,
         stream: &Stream,
-        erasures: &Arc<Erasures>,
+        erasures: &Erasures,
         source: &ChunkRef,
+        counts: &mut Counts,
     ) -> Result<Option<ChunkRef>, StepError> {
-        match self.search(stream, erasures, source).await? {
+        match self.search(stream, erasures, u64::MAX, source).await? {
             SearchOutcome::Clean => Ok(None),
             SearchOutcome::Lost => self.skip_lost(stream, &source.offsets()).map(|()| None),
-            SearchOutcome::Affected(copy, _memory) => {
+            SearchOutcome::Affected(copy, erased, _memory) => {
                 self.uploader.put_replacement(&copy).await?;
+                for (request, records) in erased {
+                    *counts.entry(request).or_default() += records;
+                }
                 Ok(Some(ChunkRef {
                     sealed_running_ms: source.sealed_running_ms,
                     ..copy.chunk_ref().clone()
@@ -121,11 +130,12 @@ impl Eraser {
         Err(StepError::Blocked(ErasureStatus::Lost(offsets.start)))
     }
 
-    /// Reads a chunk, and applies all rules of `erasures` to it.
+    /// Reads a chunk, and applies the rules of the first `request_count` requests to it.
     pub(super) async fn search(
         &self,
         stream: &Stream,
-        erasures: &Arc<Erasures>,
+        erasures: &Erasures,
+        request_count: u64,
         source: &ChunkRef,
     ) -> Result<SearchOutcome, Error> {
         if chunk::is_placeholder(source) {
@@ -151,26 +161,30 @@ impl Eraser {
             let bytes = store.get_bytes(&key, source.total_len).await?;
             let names = store.names.clone();
             let source = source.clone();
-            let erasures = Arc::clone(erasures);
+            let rules = erasures.rules.clone();
             let entropy = Arc::clone(entropy);
             let intent = self.uploader.applied_index();
             // With a low priority, the search could keep its memory from the uploads for long.
             let erasing = store.threads.spawn_background(Priority::Normal, move || {
                 let mut digester = KeyDigester::new(&stream_key);
-                chunk::erase(
+                let mut search = rules.search(&source.offsets(), request_count);
+                let copy = chunk::erase(
                     &names,
                     id,
                     (intent, origin),
                     &stream_key,
                     (&source, &bytes),
-                    |batch| erasures.erase(batch, |key| digester.digest(key)),
+                    |batch| search.erase(batch, |key| digester.digest(key)),
                     &*entropy,
-                )
+                );
+                (copy, search.into_counts())
             });
             match erasing.await.expect("erasing does not panic") {
-                Ok(Some(copy)) => return Ok(SearchOutcome::Affected(Box::new(copy), permit)),
-                Ok(None) => return Ok(SearchOutcome::Clean),
-                Err(_) => {}
+                (Ok(Some(copy)), counts) => {
+                    return Ok(SearchOutcome::Affected(Box::new(copy), counts, permit));
+                }
+                (Ok(None), _) => return Ok(SearchOutcome::Clean),
+                (Err(_), _) => {}
             }
         }
         Ok(SearchOutcome::Lost)
@@ -182,6 +196,7 @@ impl Eraser {
         &self,
         id: StreamId,
         rewritten: Vec<(ChunkRef, ChunkRef)>,
+        counts: Counts,
     ) -> Result<(), Error> {
         let Some(((_, first), (_, last))) = rewritten.first().zip(rewritten.last()) else {
             return Ok(());
@@ -213,6 +228,10 @@ impl Eraser {
                 merged_base_offset: offsets.start,
                 merged_next_offset: offsets.end,
                 is_erasure: true,
+                erased: counts
+                    .into_iter()
+                    .map(|(request, records)| ErasedCount { request, records })
+                    .collect(),
                 ..command
             })
             .await

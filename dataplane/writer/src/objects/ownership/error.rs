@@ -9,10 +9,9 @@ use pyramid_storage::{ObjectKey, object_store, owner_file};
 
 use crate::log::appender::AppenderFailure;
 
-/// The two ways in which a Writer with a refused volume can continue.
-const NEW_EPOCH_ADVICE: &str = "start a new epoch: `pyramid recover` into a new directory keeps what \
-    the object store has, and `pyramid replica continue-from` keeps what a Writer with only one \
-    replica has, once that runs with --read-only";
+/// How a Writer with a refused volume continues.
+const NEW_EPOCH_ADVICE: &str = "run `pyramid recover` into a new directory, and keep this volume: \
+    --read-only serves the records that only it has";
 
 /// The reason why this Writer must not modify any more objects. It is then fenced.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +49,7 @@ pub enum StopReason {
     /// The key file may be as outdated as the volume. The next start decides that again.
     #[error(
         "this volume may be outdated, but a newer object cannot be authenticated: {0}; if no Writer \
-         of this cluster had such a key, delete the object"
+         of this cluster had such a key, move the object away"
     )]
     MissingKey(OpenError),
     /// A copy of the volume has archived other entries. An administrator must choose one history.
@@ -75,8 +74,7 @@ pub enum StopReason {
     /// A recovery has assigned the objects to a new Writer and started a new epoch.
     #[error(
         "a recovery has assigned these objects to a new Writer with epoch {epoch}, and this volume \
-         can never reclaim them; use the new Writer instead; to read records that only this volume \
-         holds, start it with --read-only"
+         can never reclaim them; use the new Writer instead"
     )]
     Recovered {
         /// The epoch of the new Writer.
@@ -124,7 +122,7 @@ pub enum Error {
     #[error(
         "the object store has no owner file, or outdated objects, so it is not the original \
          store; check --object-store and --store-prefix; if the current owner file is lost, \
-         delete any older one and start every replica once with --restore-owner-file"
+         move any older one away and start every replica once with --restore-owner-file"
     )]
     OtherStore,
     /// The followers read another store than this leader writes to.

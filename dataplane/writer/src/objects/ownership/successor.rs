@@ -101,7 +101,7 @@ impl BucketParts {
                 tracing::error!(
                     key = %self.chunks.names.owner_file(epoch),
                     "ignoring an owner file that does not authenticate; if this Writer was recovered \
-                     with other keys, stop it, and otherwise delete the file"
+                     with other keys, stop it, and otherwise move the file away"
                 );
                 unauthentic += 1;
                 continue;

@@ -34,6 +34,7 @@ pub(super) struct Stream {
     pub(super) appenders: Vec<String>,
     pub(super) readers: Vec<String>,
     pub(super) managers: Vec<String>,
+    pub(super) erasers: Vec<String>,
     pub(super) first_offset: u64,
     /// At least the records below this offset are in chunks.
     pub(super) shipped_offset: u64,
@@ -192,6 +193,7 @@ impl Stream {
             appenders: self.appenders.clone(),
             readers: self.readers.clone(),
             managers: self.managers.clone(),
+            erasers: self.erasers.clone(),
         };
         pb::PutStream {
             object: Some(object(name, self.generation)),

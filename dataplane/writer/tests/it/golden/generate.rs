@@ -1,4 +1,4 @@
-//! Runs five small Writers on simulated machines, and saves what they have stored.
+//! Runs four small Writers on simulated machines, and saves what they have stored.
 //!
 //! | Writer | History |
 //! | --- | --- |
@@ -6,7 +6,6 @@
 //! | `recovered` | a recovery from the bucket, and an accepted loss; it is stopped at the end |
 //! | `replicated` | three replicas, a survivor and two new members; their power is cut at the end |
 //! | `rebuilt` | a recovery from chunks alone, and a repaired chunk; it is stopped at the end |
-//! | `forked` | one replica that continues after a copy of its volume has run; it is stopped at the end |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +39,6 @@ use super::record::request;
 use crate::harness::{BINARY_SEGMENT_FLAGS, CLUSTER, Writer, subscription, wait_until};
 use crate::machine::Machine;
 use crate::ops::wait_for_metric;
-use crate::recover::refused::continue_from;
 use crate::recover::{FROM_CHUNKS, TAKE_OVER, archived, open, replacement_machine, snapshot};
 use crate::replicas::{ALL_REPLICAS, Cluster};
 use crate::store::names;
@@ -76,7 +74,6 @@ fn write_golden_data() {
         spawn("recovered", recovered),
         spawn("replicated", replicated),
         spawn("rebuilt", rebuilt),
-        spawn("forked", forked),
     ];
     let results = threads.map(|(name, thread)| (name, thread.join()));
     let writers = results.map(|(name, result)| {
@@ -266,6 +263,7 @@ async fn append_in_every_way(expected: &mut Expected, writer: &mut Writer) {
             CHECKOUT.to_owned(),
         ];
         it.managers = vec!["spiffe://td/ns/shop/sa/admin".to_owned()];
+        it.erasers = vec!["spiffe://td/ns/shop/sa/privacy".to_owned()];
     });
     declaring.await;
     expected.append(writer, "orders", 3).await;
@@ -480,10 +478,7 @@ async fn start_erasure(expected: &mut Expected, writer: &mut Writer, member: &Me
     expected.erase(writer, "erasing", "customer-0", 1).await;
     wait_for_state(member, "the scan", |state| {
         let erasures = stream(state, "erasing").erasures.as_ref().unwrap();
-        erasures
-            .pass
-            .as_ref()
-            .is_some_and(|pass| pass.scanned_index.is_some())
+        !erasures.scanned.is_empty()
     })
     .await;
 }
@@ -830,36 +825,6 @@ async fn rebuilt() -> GoldenWriter {
     wait_for_metric(&writer, "object_repairs_total", 1.0).await;
     // The earlier points of the recovery window refer to the original.
     machine.store.tamper(&key, bytes);
-    expected.append(&mut writer, "ledger", 1).await;
-    Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
-}
-
-/// Stores the start of an epoch with a fork index, which only a single replica sets.
-async fn forked() -> GoldenWriter {
-    let mut machine = Machine::new(&[StoreMonitor, Archiver, Shipper]);
-    let (mut expected, writer) = Box::pin(start_with_ledger(&machine)).await;
-    archived(&writer, &machine.store).await;
-    machine.kill(writer).await;
-    let mut copy = machine.copy();
-    copy.tasks = &[StoreMonitor];
-    let writer = copy.start_with(quiet_config(&copy), |_| {}).await;
-    writer.stop().await;
-
-    let started = machine.try_start(quiet_config(&machine)).await.map(drop);
-    started.expect_err("the copy has taken over");
-    let config = Config {
-        read_only: true,
-        ..quiet_config(&machine)
-    };
-    let writer = machine.start_with(config, |_| {}).await;
-    assert_eq!(continue_from(&writer, false).await.error, "");
-    writer.stop().await;
-
-    machine.tasks = &[StoreMonitor, Archiver, Shipper, Checkpointer];
-    let mut config = quiet_config(&machine);
-    config.chunks.chunk_age = SHORT_CHUNK_AGE;
-    let mut writer = machine.start_with(config, |_| {}).await;
-    expected.start_epoch(writer.get_info().await.epoch);
     expected.append(&mut writer, "ledger", 1).await;
     Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
 }

@@ -17,7 +17,7 @@ use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::end::{export, plan, until};
+use super::end::{export, lose_new_chunk, plan};
 use super::{
     ALLOW_LOSS, TAKE_OVER, abandoned_ranges, archive, archived, open, recover, replacement_machine,
     snapshots, source, with_copy_of_store,
@@ -323,15 +323,18 @@ async fn deleting_a_stream_erases_its_abandoned_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_after_until_are_reported_and_salvaged() {
+async fn records_after_the_end_are_reported_and_salvaged() {
     let (mut machine, mut writer, _) = two_regions().await;
-    sleep(Duration::from_secs(5)).await;
-    let time_ms = writer.append("a", &["1", "2"]).await.append_time_ms;
+    lose_new_chunk(&machine, &mut writer).await;
+    writer.append("a", &["1", "2"]).await;
     archived(&writer, &machine.store).await;
     machine.kill(writer).await;
     let machine = replacement_machine(&machine);
-    let report = recover(&machine, until(time_ms - 1)).await.unwrap();
-    assert_eq!(abandoned_ranges(&report.abandoned), [(0, "a", 1, 3)]);
+    let report = recover(&machine, TAKE_OVER).await.unwrap();
+    assert_eq!(
+        abandoned_ranges(&report.abandoned),
+        [(0, "a", 1, 3), (0, "late", 0, 1)]
+    );
     assert_eq!(verified(&machine, None).await, report.abandoned);
     assert_eq!(salvage(&machine, "a", 0, 2).await.unwrap(), ["2=2"]);
     let beyond = salvage(&machine, "a", 0, 3).await;

@@ -263,7 +263,8 @@ async fn next_shards(pusher: &mut Streaming<pb::AttachResponse>) -> Option<usize
     let response = timeout(DEADLINE, pusher.message()).await.unwrap();
     match response.unwrap().unwrap().message.unwrap() {
         pb::attach_response::Message::Assignment(it) => Some(it.streams.len()),
-        pb::attach_response::Message::Leases(leases) => panic!("{leases:?}"),
+        other @ (pb::attach_response::Message::Leases(_)
+        | pb::attach_response::Message::Erasures(_)) => panic!("{other:?}"),
         pb::attach_response::Message::Refused(it) => {
             assert!(
                 it.retry && it.message.starts_with("waiting for the archive"),

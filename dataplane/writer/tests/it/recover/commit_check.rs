@@ -82,7 +82,7 @@ async fn read_from_before_an_upload_does_not_allow_its_commit() {
         assert_eq!(info.into_inner().shipped_offset, 1);
         sleep(POLL_INTERVAL).await;
     }
-    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 83);
+    assert_eq!(writer.wait_for_exit().await.unwrap_err().exit_code(), 85);
 }
 
 #[tokio::test(start_paused = true)]

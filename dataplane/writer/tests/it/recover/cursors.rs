@@ -72,9 +72,7 @@ async fn cursor_goes_back_together_with_its_records() {
         .await
         .unwrap();
     archived(&writer, &lost.store).await;
-    // The next entry gets a later log time than all archived ones.
-    tokio::time::advance(Duration::from_millis(10)).await;
-    let third = append_with_cursor(&mut writer, &["2"], "2", "3")
+    append_with_cursor(&mut writer, &["2"], "2", "3")
         .await
         .unwrap();
     append_with_cursor(&mut writer, &[], "3", "4")
@@ -85,14 +83,6 @@ async fn cursor_goes_back_together_with_its_records() {
         .await
         .unwrap();
     lost.kill(writer).await;
-
-    let earlier = with_copy_of_store(&lost);
-    let until = Options {
-        until_ms: Some(third.append_time_ms - 1),
-        ..ALLOW_LOSS
-    };
-    recover(&earlier, until).await.unwrap();
-    assert_recovered(&earlier, &["0", "1"], "2").await;
 
     recover(&replacement_machine(&lost), DEFAULT).await.unwrap();
     // The second recovery has only the snapshot of the first.

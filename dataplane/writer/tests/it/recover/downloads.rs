@@ -13,7 +13,6 @@ use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use tokio::time::sleep;
 
 use super::drain::drain;
-use super::end::until;
 use super::losses::damage;
 use super::uploads::record;
 use super::{
@@ -78,14 +77,13 @@ async fn recover_in_two_passes(machine: &Machine, options: Options) -> RecoveryR
     report.unwrap()
 }
 
-/// Returns a killed Writer, and the times of the 8 records of `a`, which are 30 s apart. Each has an
+/// Returns a killed Writer whose stream `a` has 8 records, which are 30 s apart. Each has an
 /// archive object with unshipped records of 20 other streams, which together overflow the buffer.
 /// The archive has the records of the first chunk, but omits the last one of the second.
-async fn killed_with_many_streams() -> (Machine, Vec<u64>) {
+async fn killed_with_many_streams() -> Machine {
     let (mut machine, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
     let others: Vec<_> = (0..20).map(|number| format!("s{number}")).collect();
     writer.put_streams(&others).await;
-    let mut times = Vec::new();
     for number in 0..8 {
         sleep(Duration::from_secs(30)).await;
         // This starts an archive interval, which then has all of the following.
@@ -94,7 +92,7 @@ async fn killed_with_many_streams() -> (Machine, Vec<u64>) {
         if number == 2 {
             writer.seal("a").await;
         }
-        times.push(writer.append("a", &["x"]).await.append_time_ms);
+        writer.append("a", &["x"]).await;
         if number == 4 {
             writer.seal("a").await;
         }
@@ -104,7 +102,7 @@ async fn killed_with_many_streams() -> (Machine, Vec<u64>) {
         archived(&writer, &machine.store).await;
     }
     machine.kill(writer).await;
-    (machine, times)
+    machine
 }
 
 fn next_offset(report: &RecoveryReport) -> u64 {
@@ -113,14 +111,10 @@ fn next_offset(report: &RecoveryReport) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn no_archive_object_is_downloaded_three_times() {
-    let (lost, times) = killed_with_many_streams().await;
+    let lost = killed_with_many_streams().await;
     let chunks = all_chunks(&lost.store);
     let objects = archive(&lost.store);
     let of_record = |offset: usize| &objects[objects.len() - 15 + 2 * offset];
-    let earlier = Options {
-        allow_loss: true,
-        ..until(times[3] - 1)
-    };
     let from_chunks = Options {
         allow_loss: true,
         ..FROM_CHUNKS
@@ -132,7 +126,6 @@ async fn no_archive_object_is_downloaded_three_times() {
         (vec![&chunks[0]], TAKE_OVER, 8, 1),
         (vec![&chunks[1]], ALLOW_LOSS, 4, 0),
         (vec![&chunks[0], &chunks[1], of_record(6)], ALLOW_LOSS, 4, 1),
-        (vec![&chunks[0]], earlier, 3, 1),
         (vec![], from_chunks, 5, 0),
     ] {
         let machine = with_copy_of_store(&lost);
@@ -154,7 +147,7 @@ async fn no_archive_object_is_downloaded_three_times() {
 
 #[tokio::test(start_paused = true)]
 async fn objects_that_arrive_during_a_recovery_are_used() {
-    let (lost, _) = killed_with_many_streams().await;
+    let lost = killed_with_many_streams().await;
     let machine = with_copy_of_store(&lost);
     let objects = archive(&lost.store);
     machine.store.lose(&objects[3]);
@@ -173,7 +166,7 @@ async fn objects_that_arrive_during_a_recovery_are_used() {
 
 #[tokio::test(start_paused = true)]
 async fn wait_for_a_drain_downloads_only_what_arrives() {
-    let (lost, _) = killed_with_many_streams().await;
+    let lost = killed_with_many_streams().await;
     let mut writer = lost.start(&[]).await;
     let options = drain(&mut writer).await;
     writer.stop().await;

@@ -206,10 +206,6 @@ async fn token_works_once_and_only_for_its_writer() {
             ..first
         },
         Options {
-            until_ms: Some(1),
-            ..first
-        },
-        Options {
             epoch: Some(0),
             ..first
         },

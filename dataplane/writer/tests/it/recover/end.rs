@@ -9,7 +9,9 @@ use pyramid_protocol::{Batch, Offset, StreamId};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::Keks;
 use pyramid_storage::object_names::{ArchiveName, ChunkName, SnapshotName};
-use pyramid_writer::recover::{Error, Loss, Options, Recovery, RecoveryReport, UndoneChange};
+use pyramid_writer::recover::{
+    Error, ExportTarget, Loss, Options, Recovery, RecoveryReport, UndoneChange,
+};
 use pyramid_writer::task::Task::{Archiver, Compactor, KeyRotation, Shipper};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -25,18 +27,28 @@ use crate::machine::Machine;
 use crate::ops::wait_for_metric;
 use crate::store::{chunk_bases, name_keys, names};
 
-pub(super) fn until(time_ms: u64) -> Options {
-    Options {
-        until_ms: Some(time_ms),
-        ..TAKE_OVER
-    }
-}
-
 pub(super) async fn plan(machine: &Machine, options: Options) -> Result<RecoveryReport, Error> {
     Ok(open(machine, Arc::clone(&machine.store) as _, options)
         .await?
         .report()
         .clone())
+}
+
+pub(super) async fn open_export(
+    machine: &Machine,
+    name: &str,
+    options: Options,
+    until_ms: Option<u64>,
+) -> Result<Recovery, Error> {
+    let source = super::source(machine, Arc::clone(&machine.store) as _);
+    let target = Some(ExportTarget { name, until_ms });
+    Recovery::open_stream(source, options, target, watch::Sender::default()).await
+}
+
+/// Returns the report of an export of the stream `a` at an earlier time.
+pub(super) async fn plan_until(machine: &Machine, time_ms: u64) -> Result<RecoveryReport, Error> {
+    let recovery = open_export(machine, "a", TAKE_OVER, Some(time_ms)).await?;
+    Ok(recovery.report().clone())
 }
 
 /// Returns the base offsets of the exported batches.
@@ -45,18 +57,36 @@ pub(super) async fn export(
     name: &str,
     options: Options,
 ) -> Result<Vec<u64>, Error> {
+    export_until(machine, name, options, None).await
+}
+
+pub(super) async fn export_until(
+    machine: &Machine,
+    name: &str,
+    options: Options,
+    until_ms: Option<u64>,
+) -> Result<Vec<u64>, Error> {
     let changes = machine.store.changes();
     let mut bases = Vec::new();
-    let source = super::source(machine, Arc::clone(&machine.store) as _);
-    let opening = Recovery::open_stream(source, options, Some(name), watch::Sender::default());
-    let recovery = Box::pin(opening).await?;
+    let recovery = open_export(machine, name, options, until_ms).await?;
     let visit = |batch: &Batch| {
         bases.push(batch.base_offset.get());
         Ok::<_, Error>(())
     };
-    recovery.export(name, visit).await?;
+    Box::pin(recovery.export(name, visit)).await?;
     assert_eq!(machine.store.changes(), changes);
     Ok(bases)
+}
+
+/// Ships a record of the new stream `late`, and loses its chunk. The archive omits the record, so a
+/// recovery ends before it, and leaves out all that follows.
+pub(super) async fn lose_new_chunk(machine: &Machine, writer: &mut Writer) {
+    writer.put_stream("late").await;
+    archived(writer, &machine.store).await;
+    writer.ship("late", "0").await;
+    archived(writer, &machine.store).await;
+    let key = all_chunks(&machine.store).pop().unwrap();
+    machine.store.lose(&key);
 }
 
 /// Appends a record to the stream `a`, waits until it is archived, and returns its time.
@@ -197,34 +227,22 @@ async fn until_starts_from_a_snapshot_before_that_time() {
     let second = times[1] + 3_000;
     let third = times[2] + 3_000;
     for (time_ms, next) in [(times[1] - 1, 1), (second, 2), (third, 3), (u64::MAX, 3)] {
-        let report = plan(&lost, until(time_ms)).await.unwrap();
+        let report = plan_until(&lost, time_ms).await.unwrap();
         assert_eq!(stream_summaries(&report), [("a", 0, next, vec![])]);
-        let is_whole = report
-            .losses
-            .iter()
-            .all(|it| matches!(it, Loss::GoesBack { .. }));
+        let is_whole = report.has_no_known_loss();
         assert!(
             is_whole && report.tail.is_empty() && report.warnings.is_empty(),
             "{report:?}"
         );
     }
-    let refusal = plan(&lost, until(1)).await;
+    let refusal = plan_until(&lost, 1).await;
     let Err(Error::BeforeWindow { earliest_ms }) = refusal else {
         panic!("{refusal:?}")
     };
-    plan(&lost, until(earliest_ms)).await.unwrap();
-    plan(&lost, until(earliest_ms - 1)).await.unwrap_err();
-    let machine = replacement_machine(&lost);
-    recover(
-        &machine,
-        Options {
-            allow_loss: true,
-            ..until(second)
-        },
-    )
-    .await
-    .unwrap();
-    assert_serves(&machine, &["0", "1"]).await;
+    plan_until(&lost, earliest_ms).await.unwrap();
+    plan_until(&lost, earliest_ms - 1).await.unwrap_err();
+    let exported = export_until(&lost, "a", TAKE_OVER, Some(second)).await;
+    assert_eq!(exported.unwrap(), [0, 1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -238,9 +256,9 @@ async fn until_reaches_back_exactly_to_the_oldest_snapshot() {
     let base = with_copy_of_store(&machine);
     later.iter().for_each(|key| base.store.lose(key));
     let base_ms = plan(&base, TAKE_OVER).await.unwrap().time_ms;
-    let report = plan(&machine, until(base_ms)).await.unwrap();
+    let report = plan_until(&machine, base_ms).await.unwrap();
     assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
-    let refusal = plan(&base, until(base_ms - 1)).await;
+    let refusal = plan_until(&base, base_ms - 1).await;
     let Err(Error::BeforeWindow { earliest_ms }) = refusal else {
         panic!("{refusal:?}")
     };
@@ -260,44 +278,14 @@ async fn until_reaches_back_exactly_to_a_rebuild_from_chunks() {
     let machine = replacement_machine(&lost);
     recover(&machine, FROM_CHUNKS).await.unwrap();
     for time_ms in [1, last_ms - 1] {
-        let refusal = plan(&machine, until(time_ms)).await;
+        let refusal = plan_until(&machine, time_ms).await;
         let Err(Error::BeforeWindow { earliest_ms }) = refusal else {
             panic!("{refusal:?}")
         };
         assert_eq!(earliest_ms, last_ms);
     }
-    let report = plan(&machine, until(last_ms)).await.unwrap();
+    let report = plan_until(&machine, last_ms).await.unwrap();
     assert_eq!(stream_summaries(&report), [("a", 0, 2, vec![])]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn until_needs_a_flag_after_a_minute_except_in_an_export() {
-    for (seconds, needs_flag) in [(61, false), (63, true)] {
-        let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
-        let options = until(archive_record(&lost, &mut writer, "0").await + 5_000);
-        sleep(Duration::from_secs(100)).await;
-        let first_at = Instant::now();
-        archive_record(&lost, &mut writer, "1").await;
-        sleep_until(first_at + Duration::from_secs(seconds)).await;
-        archive_record(&lost, &mut writer, "2").await;
-        lost.kill(writer).await;
-        let machine = replacement_machine(&lost);
-        assert_eq!(export(&machine, "a", options).await.unwrap(), [0]);
-        if needs_flag {
-            let losses = refused(&machine, options).await;
-            assert!(matches!(losses[..], [Loss::GoesBack { .. }]), "{losses:?}");
-        }
-        recover(
-            &machine,
-            Options {
-                allow_loss: needs_flag,
-                ..options
-            },
-        )
-        .await
-        .unwrap();
-        assert_serves(&machine, &["0"]).await;
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -337,7 +325,7 @@ async fn export_names_a_gap_in_the_archive() {
     machine.kill(writer).await;
     for machine in [&without_snapshot, &machine] {
         machine.store.lose(&late);
-        let refusal = export(machine, "a", until(time_ms)).await;
+        let refusal = export_until(machine, "a", TAKE_OVER, Some(time_ms)).await;
         let Err(Error::IncompleteExport(report)) = refusal else {
             panic!("{refusal:?}")
         };
@@ -345,11 +333,8 @@ async fn export_names_a_gap_in_the_archive() {
             matches!(report.losses[..], [Loss::ArchiveGap { .. }]),
             "{report:?}"
         );
-        let options = Options {
-            allow_loss: true,
-            ..until(time_ms)
-        };
-        assert_eq!(export(machine, "a", options).await.unwrap(), [0]);
+        let exported = export_until(machine, "a", ALLOW_LOSS, Some(time_ms)).await;
+        assert_eq!(exported.unwrap(), [0]);
     }
 }
 
@@ -371,7 +356,9 @@ async fn export_has_the_retained_records_of_a_deleted_stream() {
     writer.delete_stream("a").await;
     writer.stop().await;
     assert_eq!(
-        export(&machine, "a", until(time_ms)).await.unwrap(),
+        export_until(&machine, "a", TAKE_OVER, Some(time_ms))
+            .await
+            .unwrap(),
         [1, 2, 3]
     );
     let message =
@@ -379,7 +366,7 @@ async fn export_has_the_retained_records_of_a_deleted_stream() {
     let erasures = "going back before the deletion of stream a may undo erasures: repeat those since \
                     the recovered time";
     assert_eq!(
-        plan(&machine, until(time_ms)).await.unwrap().warnings,
+        plan_until(&machine, time_ms).await.unwrap().warnings,
         [undone(Some("a"), message), undone(Some("a"), erasures)]
     );
     let refusal = export(&machine, "a", TAKE_OVER).await;
@@ -390,7 +377,7 @@ async fn export_has_the_retained_records_of_a_deleted_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn until_warns_of_an_undone_rotation_and_revocation() {
+async fn earlier_end_warns_of_an_undone_rotation_and_revocation() {
     let (machine, mut writer) = Machine::with_stream_a(&[Archiver, KeyRotation], &[]).await;
     let readers = vec!["spiffe://td/ns/n/sa/s".to_owned()];
     writer
@@ -417,7 +404,7 @@ async fn until_warns_of_an_undone_rotation_and_revocation() {
     .await;
     writer.stop().await;
     assert_eq!(
-        plan(&machine, until(time_ms)).await.unwrap().warnings,
+        plan_until(&machine, time_ms).await.unwrap().warnings,
         [
             undone(
                 None,
@@ -430,13 +417,14 @@ async fn until_warns_of_an_undone_rotation_and_revocation() {
 
 #[tokio::test(start_paused = true)]
 async fn until_never_replays_what_a_recovery_left_out() {
-    let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
-    let kept_ms = archive_record(&lost, &mut writer, "0").await;
+    let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
+    archive_record(&lost, &mut writer, "0").await;
+    lose_new_chunk(&lost, &mut writer).await;
     sleep(Duration::from_secs(10)).await;
     let left_out_ms = archive_record(&lost, &mut writer, "left out").await;
     lost.kill(writer).await;
     let mut machine = replacement_machine(&lost);
-    recover(&machine, until(kept_ms + 5_000)).await.unwrap();
+    recover(&machine, TAKE_OVER).await.unwrap();
     let (first, _) = snapshots(&machine.store).remove(0);
     sleep(Duration::from_secs(30)).await;
     machine.tasks = TASKS;
@@ -446,22 +434,25 @@ async fn until_never_replays_what_a_recovery_left_out() {
     writer.stop().await;
     // The hold keeps the old epoch for longer than the window keeps this snapshot.
     machine.store.lose(&first);
-    let report = plan(&machine, until(left_out_ms + 5_000)).await.unwrap();
-    assert_eq!(stream_summaries(&report), [("a", 0, 1, vec![])]);
+    let report = plan_until(&machine, left_out_ms + 5_000).await.unwrap();
+    assert_eq!(
+        stream_summaries(&report),
+        [("a", 0, 1, vec![]), ("late", 0, 0, vec![])]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn chunk_is_never_rebuilt_from_what_a_recovery_left_out() {
     let (mut lost, mut writer) = Machine::with_stream_a(&[Archiver, Shipper], &[]).await;
-    let mut times = Vec::new();
-    for value in ["0", "left out"] {
-        times.push(archive_record(&lost, &mut writer, value).await);
-        writer.seal("a").await;
-        sleep(Duration::from_secs(10)).await;
-    }
+    archive_record(&lost, &mut writer, "0").await;
+    writer.seal("a").await;
+    lose_new_chunk(&lost, &mut writer).await;
+    archive_record(&lost, &mut writer, "left out").await;
+    writer.seal("a").await;
+    archived(&writer, &lost.store).await;
     lost.kill(writer).await;
     let mut machine = replacement_machine(&lost);
-    recover(&machine, until(times[1] - 1)).await.unwrap();
+    recover(&machine, TAKE_OVER).await.unwrap();
     let mut writer = machine.start(&[]).await;
     writer.put_stream("b").await;
     archived(&writer, &machine.store).await;
@@ -474,7 +465,11 @@ async fn chunk_is_never_rebuilt_from_what_a_recovery_left_out() {
     let report = plan(&machine, TAKE_OVER).await.unwrap();
     assert_eq!(
         stream_summaries(&report),
-        [("a", 0, 1, vec![]), ("b", 0, 0, vec![])]
+        [
+            ("a", 0, 1, vec![]),
+            ("b", 0, 0, vec![]),
+            ("late", 0, 0, vec![])
+        ]
     );
     assert_eq!(
         (report.rebuilt_objects, report.tail),

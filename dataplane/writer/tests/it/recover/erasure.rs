@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::abandoned::salvage;
-use super::end::{plan, until};
+use super::end::{lose_new_chunk, open_export, plan, plan_until};
 use super::{
     ALLOW_LOSS, FROM_CHUNKS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, all_chunks, archive, archived,
     assert_serves, open, recover, replacement_machine, snapshot, source, state, stream,
@@ -75,9 +75,11 @@ fn warns(report: &RecoveryReport) -> bool {
 
 /// Returns the exported values, with `-` for an erased record, and then `!` for a warning.
 async fn exported(machine: &Machine, options: Options) -> String {
-    let source = source(machine, Arc::clone(&machine.store) as _);
-    let opening = Recovery::open_stream(source, options, Some("a"), watch::Sender::default());
-    let recovery = Box::pin(opening).await.unwrap();
+    exported_until(machine, options, None).await
+}
+
+async fn exported_until(machine: &Machine, options: Options, until_ms: Option<u64>) -> String {
+    let recovery = open_export(machine, "a", options, until_ms).await.unwrap();
     let mut found = Vec::new();
     let visit = |batch: &Batch| {
         for (_, record) in batch.iter().map(Result::unwrap) {
@@ -92,16 +94,20 @@ async fn exported(machine: &Machine, options: Options) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn until_keeps_an_erasure_and_spares_the_new_history() {
+async fn earlier_end_keeps_an_erasure_and_spares_the_new_history() {
     let (mut lost, mut writer, idle_ms) = with_ann_and_bob().await;
+    lose_new_chunk(&lost, &mut writer).await;
     append_keys(&lost, &mut writer, &["ann", "eve"]).await;
     erase_keys(&writer, &["ann"]).await;
     lost.kill(writer).await;
     assert_eq!(exported(&lost, TAKE_OVER).await, "- bob - eve");
-    assert_eq!(exported(&lost, until(idle_ms)).await, "- bob");
+    assert_eq!(
+        exported_until(&lost, TAKE_OVER, Some(idle_ms)).await,
+        "- bob"
+    );
 
     let mut machine = replacement_machine(&lost);
-    let report = recover(&machine, until(idle_ms)).await.unwrap();
+    let report = recover(&machine, TAKE_OVER).await.unwrap();
     assert!(
         report.erased_streams.contains("a") && !warns(&report),
         "{report:?}"
@@ -129,7 +135,7 @@ async fn gap_warns_and_an_export_applies_the_erasures_after_it() {
     machine.store.lose(&gap);
     assert_eq!(exported(&machine, ALLOW_LOSS).await, "- bob - eve ann !");
     let report = plan(&machine, ALLOW_LOSS).await.unwrap();
-    let earlier = plan(&machine, until(report.time_ms - 1)).await.unwrap();
+    let earlier = plan_until(&machine, report.time_ms - 1).await.unwrap();
     assert!(warns(&report) && warns(&earlier));
 }
 
@@ -313,12 +319,14 @@ async fn chunk_with_erasures_replaces_only_one_of_its_origin() {
 
 #[tokio::test(start_paused = true)]
 async fn rebuild_from_chunks_spares_an_abandoned_tail() {
-    let (mut lost, mut writer, idle_ms) = with_ann_and_bob().await;
+    let (mut lost, mut writer, _) = with_ann_and_bob().await;
+    lose_new_chunk(&lost, &mut writer).await;
     append_keys(&lost, &mut writer, &["eve"]).await;
     writer.seal("a").await;
+    archived(&writer, &lost.store).await;
     lost.kill(writer).await;
     let mut machine = replacement_machine(&lost);
-    recover(&machine, until(idle_ms)).await.unwrap();
+    recover(&machine, TAKE_OVER).await.unwrap();
     let mut writer = machine.start(&[]).await;
     // This chunk gives the rebuilt State the new epoch, although `a` has only chunks of the old one.
     writer.put_stream("other").await;

@@ -107,7 +107,7 @@ async fn planted_objects_decide_nothing_and_are_findings() {
                 matches!(&losses[..], [Loss::Unusable(it)] if planted.contains(&it.key)),
                 "{losses:?}"
             );
-            assert!(losses[0].to_string().contains("was planted: delete it"));
+            assert!(losses[0].to_string().contains("move this object away"));
             let cleaned = with_copy_of_store(&machine);
             for key in &planted {
                 cleaned.store.lose(key);

@@ -374,10 +374,8 @@ async fn export_reports_an_unfinished_upload() {
         from: Offset::new(4),
     };
     for (name, expected) in [("a", vec![left_out]), ("other", vec![])] {
-        let source = super::source(&machine, Arc::clone(&machine.store) as _);
-        let opening =
-            Recovery::open_stream(source, TAKE_OVER, Some(name), watch::Sender::default());
-        let report = Box::pin(opening).await.unwrap().report().clone();
+        let recovery = super::end::open_export(&machine, name, TAKE_OVER, None).await;
+        let report = recovery.unwrap().report().clone();
         assert!(
             matches!(report.tail[0], Loss::UnfinishedUpload { .. }),
             "{report:?}"

@@ -9,6 +9,7 @@ use pyramid_writer::recover::{Options, Verification, VerifyOptions};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compactor, Shipper};
 use tokio::time::sleep;
 
+use super::end::plan_until;
 use super::losses::damage;
 use super::{
     FLAGS, LONG_WINDOW_FLAGS, TAKE_OVER, TASKS, all_chunks, archive, archived, copy_objects, open,
@@ -235,16 +236,8 @@ async fn chunk_that_only_until_needs_is_a_finding() {
     let intact = verify(&lost, SAMPLE).await;
     assert_eq!((intact.findings, chunks.len()), (vec![], 17));
     for (before_ms, is_reached) in [(0, true), (1, false)] {
-        let until = Options {
-            until_ms: Some(intact.earliest_ms - before_ms),
-            ..TAKE_OVER
-        };
-        assert_eq!(
-            open(&lost, Arc::clone(&lost.store) as _, until)
-                .await
-                .is_ok(),
-            is_reached
-        );
+        let planned = plan_until(&lost, intact.earliest_ms - before_ms).await;
+        assert_eq!(planned.is_ok(), is_reached);
     }
     for key in chunks {
         let machine = with_copy_of_store(&lost);

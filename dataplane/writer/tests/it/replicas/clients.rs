@@ -177,6 +177,7 @@ impl Pusher {
         let streams = match response.unwrap().unwrap().message.unwrap() {
             attach_response::Message::Assignment(assignment) => assignment.streams,
             attach_response::Message::Leases(leases) => leases.streams,
+            attach_response::Message::Erasures(check) => panic!("{check:?}"),
             attach_response::Message::Refused(refusal) => return Err(refusal),
         };
         let message = Some(attach_request::Message::Report(pb::AttachReport::default()));

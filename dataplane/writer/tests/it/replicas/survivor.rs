@@ -27,7 +27,6 @@ impl Cluster {
         let request = pb::ContinueFromSurvivorRequest {
             cluster_id: CLUSTER.to_vec().into(),
             epoch,
-            ..Default::default()
         };
         self[replica]
             .admin
@@ -190,7 +189,7 @@ async fn survivor_is_refused_if_the_majority_returns_during_its_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn old_replica_is_advised_to_read_its_volume() {
+async fn old_replica_hands_in_what_the_survivor_lacks() {
     let mut cluster = Cluster::with_stream_a(TASKS, &[]).await;
     cluster.wait_until_caught_up(2).await;
     cluster.kill(2).await;
@@ -202,10 +201,7 @@ async fn old_replica_is_advised_to_read_its_volume() {
     cluster.start(0).await;
     let (code, text) = cluster.failure_of(0).await;
     assert_eq!(code, ExitCode::Fenced as u8);
-    assert!(
-        text.contains("--read-only") && !text.contains("delete"),
-        "{text}"
-    );
+    assert!(text.contains("has handed in 1 record "), "{text}");
     cluster.configs[0].read_only = true;
     cluster.start(0).await;
     assert_eq!(
@@ -213,7 +209,7 @@ async fn old_replica_is_advised_to_read_its_volume() {
         [(0, "only here".to_owned())]
     );
     let refused = cluster.request_survival(0, 0).await.unwrap_err().message;
-    assert!(refused.contains("has several replicas") && refused.contains("`pyramid recover`"));
+    assert_eq!(refused, "this replica was started with --read-only");
 }
 
 #[tokio::test(start_paused = true)]

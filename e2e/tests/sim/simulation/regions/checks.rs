@@ -1,7 +1,9 @@
 //! The comparisons with the model that follow each incident, and the end of the halts.
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use pyramid_protocol::pb::v1::{Position, PushState};
+use pyramid_writer::recover::HandIn;
+use pyramid_writer::replica;
 use tokio::time::{Instant, timeout};
 
 use super::consumers::{ConsumerKind, PARKED, StreamLogs};
@@ -108,11 +110,45 @@ impl RegionSimulation {
         Ok(())
     }
 
+    /// Waits until all replicas of a replaced Writer have exited. Its bucket must then have the
+    /// acknowledged records that the current history lacks, except for as many as a replica keeps.
+    pub(super) async fn check_hand_in(&mut self, old: usize) -> anyhow::Result<()> {
+        let (mut handed_in, mut kept) = (0, 0);
+        for _ in 0..self.regions[old].writer.len() {
+            let exit = timeout(2 * WAIT_TIMEOUT, self.regions[old].writer.wait_for_exit()).await;
+            match exit.context("an old replica is not fenced")??.1 {
+                Err(replica::Error::Replaced { hand_in, .. }) => match hand_in {
+                    HandIn::Complete(count) => handed_in = handed_in.max(count),
+                    HandIn::Kept { record_count, .. } => {
+                        kept = kept.max(record_count.context("no count is reported")?);
+                    }
+                },
+                ended => bail!("an old replica exited: {ended:?}"),
+            }
+        }
+        let history = self.regions[old].history;
+        let epoch = self.histories.lock().epoch(history);
+        let fork = self.histories.lock().fork_offset(history, ORDERS);
+        let (rows, _) = self.regions[old].salvage(epoch, fork).await?;
+        let check = |row| self.erasures.lock().check_salvaged(history, row);
+        let rows: Vec<_> = rows.into_iter().map(check).collect::<anyhow::Result<_>>()?;
+        let mut missing = self.histories.lock().acknowledged_from(history, fork);
+        missing.retain(|it| !rows.contains(it));
+        ensure!(
+            missing.len() as u64 <= kept,
+            "{missing:?} cannot be exported, but only {kept} records are reported as kept"
+        );
+        self.count(RegionEvent::HandIn, handed_in > 0);
+        Ok(())
+    }
+
     pub(super) async fn check_salvage(&mut self) -> anyhow::Result<()> {
         for history in 0..self.active().history {
             let epoch = self.histories.lock().epoch(history);
             let fork = self.histories.lock().fork_offset(history, ORDERS);
-            let rows = self.active_mut().salvage(epoch, fork).await?;
+            let (mut rows, committed_end) = self.active_mut().salvage(epoch, fork).await?;
+            // The objects of a newer log may still arrive, and replace the others.
+            rows.retain(|(offset, _)| *offset < committed_end);
             self.count(RegionEvent::Salvage, !rows.is_empty());
             let check = |row| self.erasures.lock().check_salvaged(history, row);
             let rows = rows.into_iter().map(check).collect::<anyhow::Result<_>>()?;

@@ -34,6 +34,8 @@ pub(crate) enum RegionEvent {
     ClocksBehind,
     /// Lost records were read from the bucket.
     Salvage,
+    /// A fenced replica has handed in records.
+    HandIn,
     /// An acknowledged erasure has stayed in effect after a recovery.
     InheritedErasure,
     /// A recovery has undone an acknowledged erasure that its copy of the bucket lacked.
@@ -57,7 +59,7 @@ pub(crate) enum RegionEvent {
 }
 
 impl RegionEvent {
-    pub(crate) const ALL: [Self; 25] = [
+    pub(crate) const ALL: [Self; 26] = [
         Self::OnlyLiveConsumersHalted,
         Self::LostRelayOutput,
         Self::LostParkedCopy,
@@ -73,6 +75,7 @@ impl RegionEvent {
         Self::AwaitedDrain,
         Self::ClocksBehind,
         Self::Salvage,
+        Self::HandIn,
         Self::InheritedErasure,
         Self::ErasureMissingInCopy,
         Self::ErasureInSibling,

@@ -75,6 +75,12 @@ impl Histories {
         last.map_or(0, |(offset, _)| offset + 1)
     }
 
+    /// Returns the offset and the number of each acknowledged record of a history from `offset` on.
+    pub(super) fn acknowledged_from(&self, history: usize, offset: u64) -> Vec<(u64, u64)> {
+        let records = self.0[history].acknowledged.range(offset..);
+        records.map(|(offset, number)| (*offset, *number)).collect()
+    }
+
     /// Returns the history of a position.
     pub(super) fn find(&self, position: Position) -> usize {
         let found = self.0.iter().rposition(|it| it.epoch == position.epoch);

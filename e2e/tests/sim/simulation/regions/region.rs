@@ -270,8 +270,13 @@ impl Region {
         }
     }
 
-    /// Returns the records that the bucket has of an epoch, from `from` on.
-    pub(super) async fn salvage(&mut self, epoch: u64, from: u64) -> anyhow::Result<Vec<ReadRow>> {
+    /// Returns the records that the bucket has of an epoch, from `from` on, and the offset from which
+    /// they are marked as uncommitted.
+    pub(super) async fn salvage(
+        &mut self,
+        epoch: u64,
+        from: u64,
+    ) -> anyhow::Result<(Vec<ReadRow>, u64)> {
         let store = Arc::clone(&self.writer.store);
         let source = self.writer[0].recovery_source(store)?;
         let opening = Salvage::open(
@@ -282,7 +287,7 @@ impl Region {
             watch::Sender::default(),
         );
         let salvage = match Box::pin(opening).await {
-            Err(Error::NothingToSalvage { .. }) => return Ok(Vec::new()),
+            Err(Error::NothingToSalvage { .. }) => return Ok((Vec::new(), from)),
             opened => opened?,
         };
         let mut rows = Vec::new();
@@ -294,7 +299,7 @@ impl Region {
             anyhow::Ok(())
         };
         Box::pin(salvage.export(true, visit)).await?;
-        Ok(rows)
+        Ok((rows, salvage.uncommitted().start.get()))
     }
 
     /// Returns the status of each shard that the pusher has halted.

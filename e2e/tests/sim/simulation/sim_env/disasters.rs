@@ -72,7 +72,6 @@ const OPTIONS: Options = Options {
     declared_epoch: None,
     drain: None,
     epoch: None,
-    until_ms: None,
 };
 
 /// The disasters of one run.

@@ -96,6 +96,7 @@ impl TenantClient {
                 appenders: vec![self.identity.clone()],
                 readers: vec![self.identity.clone()],
                 managers: Vec::new(),
+                erasers: Vec::new(),
             }),
             ..PutStream::default()
         }

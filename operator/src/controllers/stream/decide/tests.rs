@@ -101,6 +101,7 @@ fn declaration() -> pb::PutStream {
             appenders: own(),
             readers: own(),
             managers: Vec::new(),
+            erasers: Vec::new(),
         }),
         expected: None,
     }

@@ -118,6 +118,10 @@ impl LiveSlot {
             is_settled: ready_since.is_some_and(|since| elapsed(since, now) >= SETTLE_TIME),
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
             failure: self.failure(pod, now),
+            has_kept_records: self
+                .last_exit()
+                .filter(|_| ready.is_none())
+                .is_some_and(|exit| exit.exit_code == ExitCode::KeptRecords as i32),
         }
     }
 
@@ -149,7 +153,7 @@ impl LiveSlot {
         let exit = self.last_exit().filter(|_| !is("Ready", "True"))?;
         match ExitCode::from_code(exit.exit_code)? {
             ExitCode::Damaged | ExitCode::OtherReplica => Some(PodFailure::Damaged),
-            ExitCode::Fenced => Some(PodFailure::Fenced),
+            ExitCode::Fenced | ExitCode::KeptRecords => Some(PodFailure::Fenced),
             ExitCode::Internal
             | ExitCode::Locked
             | ExitCode::Io

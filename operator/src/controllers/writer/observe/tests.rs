@@ -467,11 +467,6 @@ fn approval_needs_the_token_of_the_outage() {
             "billing-writer-2@7",
             Approval::ContinueFrom { ordinal: 2 },
         ),
-        (
-            annotation::CONTINUE_FROM,
-            "billing-writer-0@7,allow-loss",
-            Approval::ContinueFrom { ordinal: 0 },
-        ),
     ] {
         assert_eq!(approval(key, value, Some("7")), Some(approved));
         assert_eq!(

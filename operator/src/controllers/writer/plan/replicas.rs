@@ -6,7 +6,8 @@
 //!
 //! * Without a confirmed leader, no member changes and no volume is deleted.
 //! * A voter's volume is deleted only if the user has approved it and the other voters can do
-//!   without it. Any other volume is deleted only if the leader's members prove it unused.
+//!   without it. Any other volume is deleted only if the leader's members prove it unused, and its
+//!   replica has not reported records that it could not hand in.
 //! * At most one healthy voter is stopped at a time, and the leader hands over first.
 
 use std::collections::BTreeSet;
@@ -119,6 +120,11 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
             delete_unused_volume(state, &leader, &change).or_else(|| replace_voter(state, &leader))
     {
         return step;
+    }
+    // A change of the members could remove the Pod that reports these records.
+    let is_kept = |slot: &Slot| slot.has_kept_records() && leader.member_in(slot).is_none();
+    if state.slots.iter().any(is_kept) {
+        return WriterAction::Stall(StallReason::KeptRecords);
     }
     let waiting = match change {
         Step::Done => None,
@@ -394,6 +400,9 @@ fn delete_unused_volume(
         let member = leader.member_in(slot);
         if slot.is_marked_for_replacement() {
             return member.is_none_or(|member| !member.is_voter);
+        }
+        if slot.has_kept_records() {
+            return false;
         }
         let is_new = slot.stamp().is_none() && slot.claim.as_ref().is_some_and(|it| it.is_from_set);
         if slot.ordinal >= pods {

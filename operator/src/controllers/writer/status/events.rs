@@ -54,7 +54,7 @@ pub(crate) fn status_events(before: &WriterStatus, after: &WriterStatus) -> Vec<
         };
         let note = format!(
             "Recovered {stream_count} streams, with {losses} known losses; see status.recovery for \
-             their ranges. {end}"
+             their ranges, and `pyramid verify --after-recovery` for what is left to do. {end}"
         );
         events.push(event(type_, "Recovered", note));
     }

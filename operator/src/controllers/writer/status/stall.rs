@@ -49,7 +49,8 @@ impl StatusInputs<'_> {
             StallReason::ForeignChild(foreign) => (
                 reasons::FOREIGN_CHILD,
                 format!(
-                    "{} belongs to {} and was not modified; delete it, or rename the Writer",
+                    "{} belongs to {} and was not modified; rename the Writer, or remove that \
+                     object if it holds no data or key that is still needed",
                     foreign.child, foreign.owner
                 ),
             ),
@@ -62,6 +63,7 @@ impl StatusInputs<'_> {
             StallReason::PrefixInUse => self.describe_used_prefix(token),
             StallReason::QuorumLost => self.describe_lost_quorum(token),
             StallReason::VolumeDamaged { ordinal } => self.describe_damaged_volume(*ordinal),
+            StallReason::KeptRecords => self.describe_kept_records(),
             StallReason::RecoveryFailed { .. } => {
                 self.describe_failed_recovery(&self.describe_lost_quorum(token).1)
             }
@@ -93,6 +95,24 @@ impl StatusInputs<'_> {
         (reasons::VOLUME_UNUSABLE, message)
     }
 
+    /// Quotes each replica that could not hand in its records, and offers to give those up.
+    fn describe_kept_records(&self) -> (&'static str, String) {
+        let slots = self.observed.slots.iter();
+        let (mut problems, mut uids) = (Vec::new(), Vec::new());
+        for slot in slots.filter(|slot| slot.has_kept_records()) {
+            let problem = self.replica_problem(slot).unwrap_or_default();
+            problems.push(format!("{}: {problem}", slot.pod_name));
+            uids.extend(slot.claim.as_ref().map(|claim| claim.uid.as_str()));
+        }
+        let message = format!(
+            "Volumes of the replaced Writer have records that are nowhere else, so they are not \
+             deleted. Copy those records if you need them, and then give the volumes up: `{}`. {}",
+            self.annotate_command(annotation::REPLACE_VOLUMES, &uids.join(",")),
+            problems.join(". ")
+        );
+        (reasons::VOLUME_HAS_RECORDS, message)
+    }
+
     /// Describes the last recovery, followed by the `ways` to continue.
     fn describe_failed_recovery(&self, ways: &str) -> (&'static str, String) {
         let error = self
@@ -108,6 +128,8 @@ impl StatusInputs<'_> {
             annotation::TAKE_OVER,
         ];
         unused.retain(|name| !is_used(name));
+        // A rebuild from chunks is a rescue tool, so it is offered only if the error names it.
+        unused.retain(|name| *name != annotation::FROM_CHUNKS || error.contains(name));
         let mut remedies = vec!["Fix the cause".to_owned()];
         // The suggested command lacks the option, and would leave the move unchecked.
         let drain = format!(",{}=", annotation::DRAIN_TOKEN);
@@ -247,9 +269,6 @@ impl StatusInputs<'_> {
                  volumes and the records that only they have: `{command}`"
             ));
         }
-        if let Some(slot) = only.filter(|slot| is_fenced(slot)) {
-            ways.push(self.continue_refused_advice(slot, token));
-        }
         let command = self.annotate_command(annotation::RECOVER, token);
         ways.push(format!(
             "recover from the bucket, which abandons all volumes and what is not archived: `{command}`"
@@ -271,20 +290,6 @@ impl StatusInputs<'_> {
                 self.with_problems(summary),
                 ways.join("; or ")
             ),
-        )
-    }
-
-    /// Returns how a single replica that was refused keeps its volume.
-    fn continue_refused_advice(&self, Slot { pod_name, .. }: &Slot, token: &str) -> String {
-        let set = self.parent.names().base();
-        let namespace = self.parent.namespace;
-        let set_env = format!("kubectl set env statefulset/{set} -n {namespace} PYRAMID_READ_ONLY");
-        let approve =
-            self.annotate_command(annotation::CONTINUE_FROM, &format!("{pod_name}@{token}"));
-        format!(
-            "stop the other Writer and continue from {pod_name}, which keeps what its volume has: \
-             `{set_env}=true`, then `{approve}`, and once its log says that it has recovered, \
-             `{set_env}-`"
         )
     }
 

@@ -317,7 +317,7 @@ fn only_replica_without_its_volume_offers_the_bucket() {
 }
 
 #[test]
-fn refused_only_replica_is_offered_to_continue() {
+fn refused_only_replica_is_offered_a_recovery() {
     let mut one = Deployment::new(1);
     one.crash(0, 83);
     let outage = from(json!({"startTime": "1960-01-01T00:00:00Z", "token": "7"}));
@@ -328,15 +328,7 @@ fn refused_only_replica_is_offered_to_continue() {
         .skip(1)
         .step_by(2)
         .collect();
-    let namespace = parent(&one.writer).namespace;
-    let set_env = format!("kubectl set env statefulset/billing-writer -n {namespace}");
-    let expected = [
-        format!("{set_env} PYRAMID_READ_ONLY=true"),
-        format!("{ANNOTATE}/continue-from=billing-writer-0@7"),
-        format!("{set_env} PYRAMID_READ_ONLY-"),
-        format!("{ANNOTATE}/recover=7"),
-    ];
-    assert_eq!(commands, expected);
+    assert_eq!(commands, [format!("{ANNOTATE}/recover=7")]);
     assert!(message(&status, "Stalled").contains("Either do nothing if the Writer now runs in"));
 }
 
@@ -900,7 +892,7 @@ fn failed_recovery_suggests_only_unused_options() {
     for (approval, advice) in [
         (
             "7",
-            "cause, or append ,allow-loss or ,from-chunks or ,take-over to the token",
+            "cause, or append ,allow-loss or ,take-over to the token",
         ),
         (
             "7,allow-loss,from-chunks",

@@ -14,8 +14,8 @@ use pyramid_protocol::{Batch, Offset, Position, PositionToken, Records, Shard, S
 use pyramid_runtime::SeededEntropy;
 use tokio::time::Instant;
 
-use crate::application;
 use crate::application::negotiation::StreamView;
+use crate::application::{self, HandlerProperties};
 use crate::config::Timing;
 use crate::delivery::action::{Action, Effect, Event, FinishedPush, Inputs, Probe, Signals, Slot};
 use crate::delivery::archive::ArchiveOutcome;
@@ -212,6 +212,7 @@ struct Environment {
 impl Environment {
     fn inputs(&self) -> Inputs<'_> {
         Inputs {
+            is_read_outdated: false,
             now: self.now,
             entropy: &self.entropy,
             settings: Arc::clone(&self.settings),
@@ -220,7 +221,6 @@ impl Environment {
             has_retry_slot: self.has_retry_slot,
             open_gate: self.open_gate,
             is_memory_contended: false,
-            posts_batches: false,
             push_records_max: 4,
             push_bytes_max: usize::MAX,
         }
@@ -269,7 +269,7 @@ impl Model {
         };
         let key = SubscribedStream::whole("s", "a").with_shard(shard);
         Self {
-            delivery: Delivery::new(key, &environment.inputs()),
+            delivery: Delivery::new(key, HandlerProperties::default(), &environment.inputs()),
             action: Action::Suspend,
             effects: Vec::new(),
             database: Database::default(),
@@ -359,8 +359,11 @@ impl Model {
             }
             Incident::ReleaseBuffer => self.delivery.release_buffer(),
             Incident::RestartPusher => {
-                self.delivery =
-                    Delivery::new(self.delivery.key.clone(), &self.environment.inputs());
+                self.delivery = Delivery::new(
+                    self.delivery.key.clone(),
+                    self.delivery.handler,
+                    &self.environment.inputs(),
+                );
                 self.environment.open_gate = None;
                 if let Action::Send { request, .. } = self.take_action() {
                     self.late_pushes.push(request);

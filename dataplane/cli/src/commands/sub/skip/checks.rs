@@ -44,7 +44,7 @@ pub(super) fn range_notice(range: &Skip, existing: &[Skip]) -> String {
         it.is_replaced_by(range, existing)
     });
     let warning = replaced.map(|skips| {
-        format!(" It replaces skips in the full list, and unskip will not restore them: {skips}")
+        format!(" It replaces these skips, and unskip will not restore them: {skips}")
     });
     let among = range
         .key_text()

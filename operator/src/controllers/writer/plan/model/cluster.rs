@@ -267,6 +267,7 @@ impl ClusterModel {
                 .voter(ordinal)
                 .is_some_and(|(id, it)| self.leader(it).is_some() && it.caught_up.contains(&id));
         let pod = self.pods[ordinal].as_ref().map(|pod| ObservedPod {
+            has_kept_records: false,
             uid: pod.uid.to_string(),
             is_owned_by_set: self.set.as_ref().is_some_and(|set| set.uid == pod.set),
             is_orphaned: false,

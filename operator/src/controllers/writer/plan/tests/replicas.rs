@@ -488,6 +488,27 @@ fn writer_that_moved_away_returns_without_its_drain() {
 }
 
 #[test]
+fn volume_with_kept_records_is_deleted_only_on_approval() {
+    let after_recovery = |exit_code| {
+        let mut three = Deployment::new(3);
+        *three.info(0) = fixture::info(0, 1);
+        three.crash(1, exit_code);
+        three.wipe(2);
+        three.observe()
+    };
+    let delete = WriterAction::DeleteClaim { ordinal: 1 };
+    assert_eq!(plan_applied(after_recovery(83)), delete);
+    let mut kept = after_recovery(85);
+    assert_eq!(
+        plan_applied(kept.clone()),
+        WriterAction::Stall(StallReason::KeptRecords)
+    );
+    let claim = kept.slots[1].claim.as_mut().unwrap();
+    claim.is_replacement_approved = true;
+    assert_eq!(plan_applied(kept), delete);
+}
+
+#[test]
 fn replicas_that_only_the_operator_misses_are_not_lost() {
     let mut state = ObservedState {
         is_outage_long: true,

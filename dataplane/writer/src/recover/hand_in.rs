@@ -1,0 +1,405 @@
+//! A replica whose Writer was replaced uploads the records that only its volume has.
+//!
+//! They become archive objects of its own epoch, and so [`abandoned`](super::abandoned) records.
+//! The upload waits until the successor has stored its first State, because a recovery in progress
+//! would otherwise replay some of them. That State also shows whether the records may be stored at all.
+//!
+//! Replicas with different logs can do this at once. Each one compares the archive with its own
+//! entries, and uploads the rest in order, so an interrupted attempt continues where it has ended.
+//! Finally it stores a receipt, which outlasts the objects.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyramid_runtime::Entropy;
+use pyramid_runtime::text::error_chain;
+use pyramid_state::State;
+use pyramid_state::entry::Entry;
+use pyramid_state::view::View;
+use pyramid_storage::object_store::RetryingStore;
+use pyramid_wal::{LogEntry, Wal};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::history::History;
+use super::listing::BucketListing;
+use super::scan::{ArchiveReader, BucketScanner};
+use super::{replay, types};
+use crate::log::raft::Members;
+use crate::objects::archive::{self, Archive};
+use crate::objects::archiver::{self, ArchiveUploader, LoggedAppend};
+use crate::objects::cleanup::abandoned::archive_from;
+use crate::objects::owners::Owners;
+use crate::objects::receipts::{self, HandInReceipt};
+use crate::objects::settings::ShipperSettings;
+use crate::objects::store::ChunkStore;
+
+/// How long a replica waits for the recovery or the object store before it exits, and how often it
+/// tries. Its next start continues.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The number of attempts for each request.
+const TRIES_MAX: u32 = 3;
+
+/// The maximum bytes of entries that are read at a time.
+const READ_BYTES_MAX: u64 = 8 << 20;
+
+/// What has become of the records that the new Writer lacks.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HandIn {
+    /// The object store has all records of the volume. This many of them are abandoned.
+    #[error("{}", describe_complete(*.0))]
+    Complete(u64),
+    /// The volume has, or may have, the only copy of some records.
+    #[error(
+        "keep this volume, because it has the only copy of {}, which --read-only serves; \
+         they are not handed in, because {reason}",
+        .record_count.map_or_else(|| "an unknown number of records".to_owned(), |it| format!("up to {}", records(it)))
+    )]
+    Kept {
+        record_count: Option<u64>,
+        reason: String,
+    },
+}
+
+fn records(count: u64) -> String {
+    format!("{count} record{}", if count == 1 { "" } else { "s" })
+}
+
+fn describe_complete(record_count: u64) -> String {
+    match record_count {
+        0 => "the object store has all records of this volume".to_owned(),
+        _ => format!(
+            "this replica has handed in {} that the new Writer lacks; `pyramid verify` prints the \
+             commands for an export",
+            records(record_count)
+        ),
+    }
+}
+
+/// Why records are not handed in.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(
+        "this object store has no State of the new Writer; if the recovery is still running, start \
+         this replica again after it"
+    )]
+    Unfinished,
+    #[error("the new Writer may have erased records, and its log is incomplete here: {0}")]
+    Incomplete(String),
+    #[error("the new Writer has erased records since, which the upload could bring back")]
+    Erased,
+    #[error("their epoch was discarded")]
+    Discarded,
+    #[error("a copy of this volume has archived other records at their offsets")]
+    Forked,
+    #[error("the log cannot be read")]
+    Log(#[from] io::Error),
+    #[error("this failed, and the next start tries again")]
+    Bucket(#[from] types::Error),
+}
+
+impl Error {
+    fn may_pass(&self) -> bool {
+        matches!(
+            self,
+            Self::Unfinished | Self::Incomplete(_) | Self::Bucket(_)
+        )
+    }
+}
+
+/// A replica that a successor has fenced, and whose Raft node has stopped.
+pub(crate) struct ReplacedReplica {
+    pub(crate) node_id: u64,
+    pub(crate) wal: Wal,
+    /// The state of the newest checkpoint.
+    pub(crate) view: Arc<View>,
+    pub(crate) chunks: ChunkStore,
+    pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) settings: ShipperSettings,
+    pub(crate) feature_level_max: u32,
+}
+
+/// The entries of the replica's epoch after its newest snapshot, which had waited for the archive.
+struct LogTail {
+    /// The State after the last entry.
+    state: State,
+    indexes: Range<u64>,
+    /// The index of the first entry that is not known to be committed.
+    committed_end: u64,
+    last_term: u64,
+    appends: Vec<LoggedAppend>,
+}
+
+/// The entries of a [`LogTail`] that archive objects have, in the order of their first indexes.
+#[derive(Default)]
+struct ArchivedRanges {
+    committed: Vec<Range<u64>>,
+    /// These include the marked objects that an export prefers to those of this log.
+    all: Vec<Range<u64>>,
+    /// Whether the archive has another entry in place of a committed one.
+    is_forked: bool,
+}
+
+impl ReplacedReplica {
+    pub(crate) async fn hand_in(self) -> HandIn {
+        let mut record_count = None;
+        match Box::pin(self.run(&mut record_count)).await {
+            Ok(count) => HandIn::Complete(count),
+            // The new Writer's State is not needed to see that everything is archived.
+            Err(_) if record_count == Some(0) => HandIn::Complete(0),
+            Err(error) => HandIn::Kept {
+                record_count,
+                reason: error_chain(&error),
+            },
+        }
+    }
+
+    /// Returns the number of abandoned records. It keeps `unarchived` at or above the number of
+    /// records that only this volume has.
+    async fn run(&self, unarchived: &mut Option<u64>) -> Result<u64, Error> {
+        let (wal, view) = (self.wal.clone(), Arc::clone(&self.view));
+        let level_max = self.feature_level_max;
+        let threads = self.chunks.threads;
+        let reading = threads.spawn_blocking(move || read_tail(&wal, &view, level_max));
+        let log = reading.await.map_err(io::Error::other)??;
+        *unarchived = Some(count_records(&log.appends, &log.indexes));
+        let chunks = ChunkStore {
+            store: Arc::new(RetryingStore::new(
+                Arc::clone(&self.chunks.store),
+                TRIES_MAX,
+            )),
+            ..self.chunks.clone()
+        };
+        let scanner = BucketScanner::new(chunks, watch::Sender::default());
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        loop {
+            match Box::pin(self.attempt(&scanner, &log, unarchived)).await {
+                Err(error)
+                    if error.may_pass() && *unarchived != Some(0) && Instant::now() < deadline =>
+                {
+                    sleep(RETRY_DELAY).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        scanner: &BucketScanner,
+        log: &LogTail,
+        unarchived: &mut Option<u64>,
+    ) -> Result<u64, Error> {
+        let chunks = &scanner.chunks;
+        let epoch = log.state.epoch();
+        let own = (epoch, self.node_id, log.indexes.end);
+        let listed = receipts::list(chunks).await.map_err(types::Error::Store)?;
+        let is_own = |it: &&HandInReceipt| (it.epoch, it.node_id, it.log_end) == own;
+        if let Some(receipt) = listed.iter().find(is_own) {
+            return Ok(receipt.record_count);
+        }
+        let archived = Box::pin(self.compare(scanner, log)).await?;
+        let successor = if archived.is_forked {
+            Err(Error::Forked)
+        } else {
+            Box::pin(read_successor(scanner, &log.state)).await
+        };
+        let mut abandoned = log.appends.clone();
+        let mut start = log.indexes.start;
+        if let Ok(successor) = &successor {
+            abandoned.retain(|it| {
+                let from = successor.abandoned_from(epoch, it.stream_id);
+                from.is_some_and(|from| from.get() < it.next_offset)
+            });
+            // The new Writer deletes the earlier objects in time. A survivor's own log may differ
+            // before its end, which only the offsets show.
+            let end = successor.abandoned_index(epoch).unwrap_or(0);
+            start = start.max(abandoned.first().map_or(end, |it| end.min(it.index)));
+        }
+        let committed = first_missing(&archived.committed, start)..log.committed_end;
+        let marked = first_missing(&archived.all, start.max(log.committed_end))..log.indexes.end;
+        let uncommitted_count = count_records(&abandoned, &marked);
+        let record_count = count_records(&abandoned, &committed) + uncommitted_count;
+        *unarchived = Some(record_count);
+        let successor = successor?;
+        if record_count > 0 {
+            check_successor(&successor, &log.state)?;
+            let uploader = ArchiveUploader::new(
+                self.wal.clone(),
+                Arc::clone(&self.view),
+                chunks.clone(),
+                Arc::clone(&self.entropy),
+                self.settings,
+            );
+            for (range, term) in [(committed, None), (marked, Some(log.last_term))] {
+                let uploading = Box::pin(uploader.hand_in(epoch, range, term, &successor));
+                uploading.await.map_err(types::Error::Upload)?;
+            }
+            tracing::warn!(
+                epoch,
+                record_count,
+                uncommitted_count,
+                "handed in the records that only this volume had"
+            );
+        }
+        let record_count = count_records(&abandoned, &log.indexes);
+        let members = members(&log.state);
+        if members.is_voter(self.node_id) {
+            let receipt = HandInReceipt {
+                epoch,
+                node_id: self.node_id,
+                voter_count: members.voters.union(&members.outgoing).count() as u64,
+                log_end: log.indexes.end,
+                record_count,
+            };
+            let storing = receipts::store(chunks, receipt);
+            storing.await.map_err(types::Error::Store)?;
+        }
+        Ok(record_count)
+    }
+
+    /// Compares the entries of the archive with the log. Names would not do, because other replicas
+    /// have other uncommitted entries, and a copy of this volume counts the same terms.
+    async fn compare(
+        &self,
+        scanner: &BucketScanner,
+        log: &LogTail,
+    ) -> Result<ArchivedRanges, Error> {
+        let listed = archive_from(&scanner.chunks, log.state.epoch(), log.indexes.start).await;
+        let mut objects = listed.map_err(types::Error::Store)?;
+        objects.retain(|it| it.name.first < log.indexes.end);
+        let mut reader = ArchiveReader::outlines(scanner, objects);
+        let mut archived = ArchivedRanges::default();
+        while let Some(read) = reader.next().await? {
+            let Ok(archive) = read.opened else {
+                continue;
+            };
+            let (name, term) = (archive.name, archive.uncommitted_term);
+            let overlap = name.first.max(log.indexes.start)..log.indexes.end.min(name.last + 1);
+            let (wal, range) = (self.wal.clone(), overlap.clone());
+            let threads = self.chunks.threads;
+            let comparing = threads.spawn_blocking(move || shared_end(&wal, &archive, range));
+            let shared = overlap.start..comparing.await.map_err(io::Error::other)??;
+            if term.is_none() {
+                archived.is_forked |= shared.end < overlap.end.min(log.committed_end);
+                archived.committed.push(shared.clone());
+            }
+            if term.is_none_or(|term| term >= log.last_term) {
+                archived.all.push(shared);
+            }
+        }
+        Ok(archived)
+    }
+}
+
+/// Returns the newest State of the history that has replaced `own`, with all its erasures.
+async fn read_successor(scanner: &BucketScanner, own: &State) -> Result<State, Error> {
+    let owners = Box::pin(Owners::read(&scanner.chunks)).await;
+    let history = History::choose(owners.map_err(types::Error::OwnerFile)?, None)?;
+    if own.descends_from(history.epoch) || !history.owners.has_objects(history.epoch) {
+        return Err(Error::Unfinished);
+    }
+    let mut listing = BucketListing::new(&scanner.chunks, &history).await?;
+    let (log, report) = Box::pin(replay::run(scanner, &mut listing, None)).await?;
+    // A busy Writer always has unfinished uploads, but acknowledges no erasure before they end.
+    let is_whole = report.tail.is_empty() || report.has_unfinished_upload();
+    if !is_whole || !report.losses.is_empty() {
+        Err(Error::Incomplete(report.summary()))
+    } else if !report.warnings.is_empty() {
+        Err(Error::Incomplete("an upload is unfinished".to_owned()))
+    } else if log.state().epoch() == history.epoch {
+        Ok(log.state().clone())
+    } else {
+        Err(Error::Unfinished)
+    }
+}
+
+/// Checks that the users of `successor` have not asked to get rid of what `own` has.
+fn check_successor(successor: &State, own: &State) -> Result<(), Error> {
+    let erasures = successor.streams().filter_map(|it| it.erasures.as_ref());
+    let mut receipts = erasures.flat_map(|it| it.receipts());
+    if successor.is_discarded(own.epoch()) {
+        Err(Error::Discarded)
+    } else if receipts.any(|it| !own.descends_from(it.epoch)) {
+        Err(Error::Erased)
+    } else {
+        Ok(())
+    }
+}
+
+fn members(state: &State) -> Members {
+    let stored = state.membership().map(|(_, it)| (**it).clone());
+    Members::from_stored(None, stored.unwrap_or_default())
+}
+
+/// Applies the whole log to `view`. This call blocks.
+fn read_tail(wal: &Wal, view: &View, level_max: u32) -> io::Result<LogTail> {
+    let log = wal.log_state();
+    let next_index = || view.read(|state, _| state.next_index());
+    let mut committed_end = next_index().max(log.committed.map_or(0, |it| it.index + 1));
+    while log.last.is_some_and(|it| it.index >= next_index()) {
+        for LogEntry { id, payload } in read_entries(wal, next_index()..u64::MAX)? {
+            let entry = Entry::decode_up_to(&payload, level_max).map_err(io::Error::other)?;
+            view.apply(id, &entry);
+            // The commit mark lags, but a single replica commits whatever it has flushed.
+            if id.index == committed_end && view.read(|state, _| members(state).nodes.len()) == 1 {
+                committed_end += 1;
+            }
+        }
+    }
+    let state = view.image().state;
+    let epoch_start = state.epoch_starts().last().map_or(0, |it| it.index);
+    let start = view.snapshot().map_or(0, |it| it.index + 1);
+    let indexes = start.max(epoch_start)..state.next_index();
+    let appends = archiver::appends_from(wal, view, indexes.start).map_err(io::Error::other)?;
+    Ok(LogTail {
+        last_term: state.applied().map_or(0, |it| it.term),
+        committed_end: committed_end.min(indexes.end),
+        state,
+        indexes,
+        appends,
+    })
+}
+
+/// Returns the first index of `range` at which the log differs from `archive`. This call blocks.
+fn shared_end(wal: &Wal, archive: &Archive, mut range: Range<u64>) -> io::Result<u64> {
+    let first = range.start;
+    let mut archived = archive.entries.iter().skip_while(|it| it.id.index < first);
+    while !range.is_empty() {
+        for LogEntry { id, payload } in read_entries(wal, range.clone())? {
+            let other = archived.next();
+            if other.map(|it| archive::digest(it.id.term, &it.head))
+                != Some(archive::digest(id.term, &payload))
+            {
+                return Ok(id.index);
+            }
+            range.start += 1;
+        }
+    }
+    Ok(range.start)
+}
+
+/// Returns at least the first entry of `range`.
+fn read_entries(wal: &Wal, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
+    let first = range.start;
+    let entries = wal.entries(range, Some(READ_BYTES_MAX))?;
+    if entries.first().is_none_or(|it| it.id.index != first) {
+        return Err(io::Error::other(format!("log index {first} is missing")));
+    }
+    Ok(entries)
+}
+
+/// Returns the first index from `start` on that none of the sorted `ranges` has.
+fn first_missing(ranges: &[Range<u64>], start: u64) -> u64 {
+    let extend = |next, it: &Range<u64>| if it.contains(&next) { it.end } else { next };
+    ranges.iter().fold(start, extend)
+}
+
+fn count_records(appends: &[LoggedAppend], indexes: &Range<u64>) -> u64 {
+    let within = appends.iter().filter(|it| indexes.contains(&it.index));
+    within.map(|it| u64::from(it.record_count)).sum()
+}
