@@ -174,7 +174,7 @@ components:
         time_ms: {type: integer, format: int64, description: The Unix time of the append in milliseconds.}
         next: {$ref: "#/components/schemas/Position"}
         key: {type: string, description: "At most 2048 bytes. Records with equal keys stay in order. It is refused if it has a % with two hexadecimal digits."}
-        key_encoded: {type: string, description: "The percent-encoded key. It replaces `key` if that is not UTF-8, or has a control character or a % with two hexadecimal digits."}
+        key_encoded: {type: string, description: "The percent-encoded key. It replaces `key` if that is not UTF-8, or has a control character, a backslash, a space at one end, or a % with two hexadecimal digits."}
         value: {type: string, description: The value as text.}
         value_base64: {type: string, contentEncoding: base64, description: Replaces `value` if that is not UTF-8 or has control characters.}
         headers: {type: array, maxItems: 256, items: {$ref: "#/components/schemas/Header"}}

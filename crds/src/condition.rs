@@ -135,7 +135,7 @@ pub mod reasons {
     pub const EXPANSION_UNSUPPORTED: &str = "ExpansionUnsupported";
     /// `StorageReady`: a replica's volume is damaged, or that of the only replica is empty.
     pub const VOLUME_UNUSABLE: &str = "VolumeUnusable";
-    /// `Stalled`: a volume of a replaced Writer has records that its replica could not hand in.
+    /// `Stalled`: a volume of a replaced Writer may have records that its replica has not handed in.
     pub const VOLUME_HAS_RECORDS: &str = "VolumeHasRecords";
     /// `StorageReady`: a replica cannot run, because the node with its volume is unavailable.
     pub const VOLUME_STRANDED: &str = "VolumeStranded";

@@ -270,11 +270,12 @@ pub struct Skip {
     #[schemars(range(min = 1))]
     pub to_offset: Option<i64>,
     /// If not empty, only the records with this key are skipped. It is percent-encoded: write % as
-    /// %25, and any byte as in %00%C8. It has at most 2048 bytes after decoding.
+    /// %25, a backslash as %5C, and any byte as in %00%C8. It has at most 2048 bytes after
+    /// decoding.
     #[serde(default)]
     #[schemars(
         length(max = 3 * KEY_BYTES_MAX),
-        regex(pattern = "^([^%]|%[0-9A-Fa-f]{2})*$")
+        regex(pattern = r"^([^%\\]|%[0-9A-Fa-f]{2})*$")
     )]
     #[x_kube(
         validation = Rule::new(format!(

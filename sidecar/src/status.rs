@@ -91,8 +91,8 @@ impl Entry {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Returns the cause of a stall. A push that follows a long wait for something else is not it,
-    /// until that push is slow too.
+    /// Returns what a stalled stream waits for. After a long wait for something else, it may just
+    /// have started a push. The earlier wait then remains the cause, until the push is slow too.
     fn stall_cause(&self) -> WaitCause {
         match (self.wait, self.longest_wait) {
             (WaitCause::Application, Some((earlier, duration)))
@@ -331,7 +331,8 @@ impl StatusBoard {
     fn stalled_for(&self, key: &SubscribedStream, entry: &Entry) -> Option<Duration> {
         let mut since = entry.busy_since?;
         if entry.status.state == PushState::Retrying {
-            // The error of the last push is no longer the cause if no other push could be tried.
+            // A stream that is retrying has an error that explains its delay. It is stalled only if
+            // it waits in a queue, and so cannot try again.
             let is_queued = entry.wait.is_queued();
             since = since.max(entry.pushed_at.filter(|_| is_queued)?);
         }

@@ -351,14 +351,15 @@ impl WorkerSet {
         });
         let (lease, lease_rx) = watch::channel(lease);
         let stop = stop.child_token();
-        let is_sibling = |other: &Cursor| {
+        let is_of_same_stream = |other: &Cursor| {
             other.stream == cursor.stream && other.shard.count() == cursor.shard.count()
         };
-        let sibling = self
+        let other_shard = self
             .running
             .iter()
-            .find(|(other, running)| is_sibling(other) && !running.is_outdated(&settings));
-        let group = sibling.map_or_else(Arc::default, |(_, running)| Arc::clone(&running.group));
+            .find(|(other, running)| is_of_same_stream(other) && !running.is_outdated(&settings));
+        let group =
+            other_shard.map_or_else(Arc::default, |(_, running)| Arc::clone(&running.group));
         let (settings, settings_rx) = watch::channel(Arc::new(settings));
         let worker = StreamWorker::new(
             Arc::clone(&self.shared),

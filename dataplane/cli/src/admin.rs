@@ -161,7 +161,7 @@ impl AdminConnection {
         self.call(request).await.map(drop)
     }
 
-    /// Has the objects deleted that only a recovery to an earlier time needs.
+    /// Has the objects deleted that only an export of an earlier time needs.
     pub(crate) async fn end_recovery_window(&mut self) -> anyhow::Result<()> {
         let request = pb::EndRecoveryWindowRequest {
             cluster_id: self.cluster_id.clone(),

@@ -70,7 +70,7 @@ impl Client {
         .await
     }
 
-    /// Erases records, and waits until that is archived. Requires the `manage` permission.
+    /// Erases records, and waits until that is archived. Requires the `erase` permission.
     ///
     /// # Errors
     ///
@@ -99,7 +99,7 @@ impl Client {
     }
 
     /// Lists the pending and the last complete erasures of a stream, ordered by id. Requires the
-    /// `manage` permission.
+    /// `erase` permission.
     ///
     /// # Errors
     ///

@@ -142,7 +142,9 @@ mod tests {
     #[test]
     fn siblings_are_kept_and_replaced_histories_dropped() {
         let known = KnownHistories::default();
-        let [first, second, sibling] = [history(1, &[0]), history(2, &[0, 1]), history(3, &[0])];
+        let first = history(1, &[0]);
+        let second = history(2, &[0, 1]);
+        let sibling = history(3, &[0]);
         // The last response is that of a call from before the second recovery.
         for found in [&history(0, &[]), &first, &second, &sibling, &first] {
             known.learn(found, &[]);

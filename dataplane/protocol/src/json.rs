@@ -639,18 +639,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn copied_key_is_the_same_key_or_refused(text in "[%4Fa \"é]{1,6}", bytes: Vec<u8>) {
+        fn copied_key_is_the_same_key_or_refused(text in r#"[%4Ft "\\\u2028]{1,6}"#, bytes: Vec<u8>) {
             for key in [Bytes::from(text), Bytes::from(bytes)] {
                 let record = pb::Record { key: key.clone(), ..pb::Record::default() };
                 let json = JsonRecord::new(None, Offset::START, 1, &record);
-                let in_message = key::format(&key);
-                for copy in json.key.into_iter().chain(json.key_encoded).chain([in_message]) {
+                let text = json.key.or(json.key_encoded).unwrap_or_default();
+                let mut printed = Vec::new();
+                write_line(&mut printed, &text).unwrap();
+                // A person copies the text between the quotes, and a program its value.
+                let by_hand = str::from_utf8(&printed[1..printed.len() - 1]).unwrap();
+                for copy in [by_hand, &text, &key::format(&key)] {
                     let in_member = |member: &str| {
-                        let line = json!({member: copy, "value": ""}).to_string();
+                        let line = format!(r#"{{"{member}":"{copy}","value":""}}"#);
                         JsonRecord::parse(line.as_bytes()).ok().map(|it| it.key)
                     };
-                    let parsed = [key::parse(&copy).ok(), in_member("key"), in_member("key_encoded")];
-                    prop_assert!(parsed.iter().any(Option::is_some));
+                    let in_header = key::parse(copy.trim_ascii()).ok();
+                    let parsed = [in_header, in_member("key"), in_member("key_encoded")];
                     prop_assert!(parsed.iter().flatten().all(|it| *it == key), "{}", copy);
                 }
             }

@@ -1,16 +1,17 @@
 //! The spelling of a record's key in flags, manifests, URLs, messages and JSON.
 //!
 //! It is percent-encoded, so that text can name any bytes: `%` and two hexadecimal digits are one
-//! byte, and every other character stands for its UTF-8. The `key` of a
-//! [JSON record](crate::json) is plain text, so it never holds text that [`is_ambiguous`].
+//! byte, and every other character stands for its UTF-8, except that a backslash is refused.
+//! The `key` of a [JSON record](crate::json) is plain text, so it never holds text that
+//! [`is_ambiguous`].
 
 use bytes::Bytes;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
 use crate::limits::KEY_BYTES_MAX;
 
-/// The characters with which a copied key would name another key in a URL's query.
-const RESERVED: &str = "%+&#";
+/// The characters with which a copied key would name another key in a URL's query or in JSON.
+const RESERVED: &str = "%+&#\\";
 
 /// A key is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -18,6 +19,9 @@ pub enum Error {
     /// A `%` lacks its two digits, or the spelling is not UTF-8.
     #[error("the key is not percent-encoded; write % as %25, and é as %C3%A9")]
     Encoding,
+    /// The spelling has a backslash, so it may be a JSON string that was copied with its escapes.
+    #[error("the key has a backslash; remove the escapes of JSON, and write a real one as %5C")]
+    Backslash,
     /// The key has this many bytes, which exceeds [`KEY_BYTES_MAX`].
     #[error("the key has {0} bytes, but the limit is {KEY_BYTES_MAX}; use a hash of the key")]
     TooLong(usize),
@@ -29,6 +33,9 @@ pub enum Error {
 ///
 /// See [`Error`](enum@Error).
 pub fn parse(text: &str) -> Result<Bytes, Error> {
+    if text.contains('\\') {
+        return Err(Error::Backslash);
+    }
     check_len(percent_decode(text).ok_or(Error::Encoding)?)
 }
 
@@ -78,12 +85,13 @@ pub fn is_ambiguous(text: &str) -> bool {
     text.split('%').skip(1).any(starts_with_hex)
 }
 
-/// Returns the key as plain text, unless a copy of that text could name another key. A line break,
-/// for example, would turn it into two keys in a file.
+/// Returns the key as plain text, unless a copy of that text could name another key. A line break
+/// would turn it into two keys in a file, and an HTTP header would drop a space at its end.
 #[must_use]
 pub fn as_plain_text(key: &[u8]) -> Option<&str> {
     let text = str::from_utf8(key).ok()?;
-    (!is_ambiguous(text) && !text.contains(char::is_control)).then_some(text)
+    let is_special = |it: char| it.is_control() || it == '\\';
+    (!is_ambiguous(text) && !text.contains(is_special) && text == text.trim()).then_some(text)
 }
 
 fn starts_with_hex(text: &str) -> bool {

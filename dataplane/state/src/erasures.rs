@@ -171,8 +171,13 @@ impl Erasures {
             || self.scan.as_ref().and_then(unscanned).is_some()
     }
 
-    fn newest(&self) -> Option<&Arc<ErasureReceipt>> {
-        self.pending.last().or(self.completed.last())
+    /// Returns the receipt of the newest request.
+    #[must_use]
+    pub fn newest(&self) -> Option<&ErasureReceipt> {
+        self.pending
+            .last()
+            .or(self.completed.last())
+            .map(|it| &**it)
     }
 
     fn request_count(&self) -> u64 {

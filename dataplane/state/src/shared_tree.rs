@@ -133,11 +133,17 @@ impl<T: Item> SharedTree<T> {
         tree
     }
 
-    /// Every operation reads or summarizes the nodes that it visits through this function.
     fn node(&self) -> &Node<T> {
         #[cfg(test)]
         VISITS.set(VISITS.get() + 1);
         &self.node
+    }
+
+    /// Copies the node first if a clone shares it.
+    fn node_mut(&mut self) -> &mut Node<T> {
+        #[cfg(test)]
+        VISITS.set(VISITS.get() + 1);
+        Arc::make_mut(&mut self.node)
     }
 
     fn width(&self) -> usize {
@@ -157,28 +163,43 @@ impl<T: Item> SharedTree<T> {
             .saturating_sub(1)
     }
 
-    /// Replaces the item at `key`. The caller must restore the width of this node.
-    fn set(&mut self, key: T::Key, item: Option<T>) {
-        match Arc::make_mut(&mut self.node) {
+    /// Replaces the item at `key`, and returns whether there was one. The caller must restore the
+    /// width of this node.
+    fn set(&mut self, key: T::Key, item: Option<T>) -> bool {
+        let added_end = item.as_ref().map(T::end);
+        let has_removed = match self.node_mut() {
             Node::Leaf(items) => {
-                let replaced = match items.binary_search_by_key(&key, T::key) {
-                    Ok(at) => at..at + 1,
-                    Err(at) => at..at,
-                };
+                let found = items.binary_search_by_key(&key, T::key);
+                let (Ok(at) | Err(at)) = found;
+                if found.is_ok() {
+                    items.remove(at);
+                }
                 // Spare capacity would exceed the estimated memory.
-                items.reserve_exact(usize::from(replaced.is_empty()));
-                items.splice(replaced, item);
-                items.shrink_to_fit();
+                match item {
+                    Some(item) => {
+                        items.reserve_exact(1);
+                        items.insert(at, item);
+                    }
+                    None => items.shrink_to_fit(),
+                }
+                found.is_ok()
             }
             Node::Branch(children) => {
                 let at = Self::child_index(children, key);
-                if let Some(child) = children.get_mut(at) {
-                    child.set(key, item);
-                }
+                let has_removed = children.get_mut(at).is_some_and(|it| it.set(key, item));
                 Self::rebalance(children, at);
+                has_removed
             }
+        };
+        if has_removed {
+            self.summarize();
+        } else if let Some(end) = added_end {
+            self.first_key = Some(self.first_key.map_or(key, |first| first.min(key)));
+            self.len += 1;
+            self.end_min = self.end_min.min(end);
+            self.end_max = self.end_max.max(end);
         }
-        self.summarize();
+        has_removed
     }
 
     /// Restores the width of one of at least two children.
@@ -196,7 +217,7 @@ impl<T: Item> SharedTree<T> {
     }
 
     fn append(&mut self, right: &Self) {
-        match (Arc::make_mut(&mut self.node), right.node()) {
+        match (self.node_mut(), right.node()) {
             (Node::Leaf(own), Node::Leaf(other)) => {
                 own.reserve_exact(other.len());
                 own.extend_from_slice(other);
@@ -218,7 +239,7 @@ impl<T: Item> SharedTree<T> {
         if self.width() <= WIDTH_MAX {
             return None;
         }
-        let right = match Arc::make_mut(&mut self.node) {
+        let right = match self.node_mut() {
             Node::Leaf(items) => Node::Leaf(second_half(items)),
             Node::Branch(children) => Node::Branch(second_half(children)),
         };

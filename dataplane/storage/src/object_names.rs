@@ -4,7 +4,7 @@
 //! <prefix>/<cluster id>/a/<epoch>-<first>-<last>-<term>-<r>.pya      archive of the log
 //! <prefix>/<cluster id>/c/<hh>/<stream id>/<base>-<intent>-<r>.pyc   chunk
 //! <prefix>/<cluster id>/c/<hh>/<stream id>/<last>-<intent>-<r>.pyi   index page
-//! <prefix>/<cluster id>/h/<epoch>-<node>-<voters>-<end>-<records>    hand-in receipt
+//! <prefix>/<cluster id>/h/<epoch>-<node>-<four numbers>.pyh          hand-in receipt
 //! <prefix>/<cluster id>/k/<stream id>-<r>.pyk                        stream key and name
 //! <prefix>/<cluster id>/o/<epoch>.json                               owner file
 //! <prefix>/<cluster id>/s/<epoch>-<index>-<term>-<r>.pys             snapshot
@@ -95,10 +95,11 @@ pub struct ArchiveName {
 pub struct HandInReceipt {
     pub epoch: u64,
     pub node_id: u64,
-    /// The number of voters at the end of the replica's log.
+    /// The index of the last membership in the replica's log, and its number of voters.
+    pub members_index: u64,
     pub voter_count: u64,
-    /// The index after the last entry of that log.
-    pub log_end: u64,
+    /// The index of the last entry in that log with a user-visible change.
+    pub changed_index: u64,
     /// The number of its records that the new Writer lacks.
     pub record_count: u64,
 }
@@ -374,12 +375,13 @@ impl ObjectNames {
         let HandInReceipt {
             epoch,
             node_id,
+            members_index,
             voter_count,
-            log_end,
+            changed_index,
             record_count,
         } = receipt;
         self.key(&format!(
-            "h/{epoch:016}-{node_id}-{voter_count}-{log_end}-{record_count}"
+            "h/{epoch:016}-{node_id}-{members_index}-{voter_count}-{changed_index}-{record_count}.pyh"
         ))
     }
 
@@ -393,12 +395,13 @@ impl ObjectNames {
     #[must_use]
     pub fn parse_receipt(&self, key: &ObjectKey) -> Option<HandInReceipt> {
         let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/h/")?;
-        let mut parts = name.splitn(5, '-');
+        let mut parts = name.strip_suffix(".pyh")?.splitn(6, '-');
         let receipt = HandInReceipt {
             epoch: parts.next()?.parse().ok()?,
             node_id: parts.next()?.parse().ok()?,
+            members_index: parts.next()?.parse().ok()?,
             voter_count: parts.next()?.parse().ok()?,
-            log_end: parts.next()?.parse().ok()?,
+            changed_index: parts.next()?.parse().ok()?,
             record_count: parts.next()?.parse().ok()?,
         };
         (self.receipt(&receipt) == *key).then_some(receipt)

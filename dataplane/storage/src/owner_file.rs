@@ -47,7 +47,7 @@ pub struct OwnerFile {
     pub cluster_id: ClusterId,
     pub epoch: u64,
     /// All epochs that this one has succeeded, directly or not. Besides the ancestors of its log, these
-    /// are interrupted recoveries, and epochs that a recovery to an earlier time has undone.
+    /// are interrupted recoveries, and epochs that a recovery has left out.
     pub predecessors: BTreeSet<u64>,
     /// The tag of `epoch` and `predecessors` under each KEK that the epoch has used, oldest first.
     pub tags: Vec<String>,

@@ -146,7 +146,7 @@ impl Member {
         caller: &Caller,
         command: Command,
     ) -> Result<ControlOutcome, Refusal> {
-        let slot = self.allowances.of(caller).command_slot().await;
+        let slot = self.allowances.of(caller).slots_for(&command).await;
         accepted(self.outcome_in_slot(command, slot).await?)
     }
 

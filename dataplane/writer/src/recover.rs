@@ -36,7 +36,7 @@ mod epoch;
 mod erasures;
 mod export;
 mod fence;
-pub(crate) mod hand_in;
+mod hand_in;
 mod history;
 mod limit;
 mod listing;
@@ -315,7 +315,8 @@ impl Recovery {
             self.check()?;
             self.scanner.start(RecoveryPhase::Claiming, 0);
             let History { owners, epoch, .. } = &self.history;
-            // A drained Writer loses nothing by the fence. The token says nothing about any other.
+            // A drain token proves that the Writer of its epoch loses nothing by the fence. It
+            // proves nothing about the Writers of other epochs.
             let drained = self.options.drain.map(|token| token.epoch);
             let take_over = self.options.take_over;
             let fence = self.fencer.fence(owners, *epoch, take_over, drained);
@@ -387,8 +388,9 @@ fn drain_receipt(token: DrainToken) -> HandInReceipt {
     HandInReceipt {
         epoch: token.epoch,
         node_id: 0,
+        members_index: u64::MAX,
         voter_count: 1,
-        log_end: u64::MAX,
+        changed_index: token.index,
         record_count: 0,
     }
 }
@@ -454,7 +456,8 @@ async fn survey(
         } else {
             match Box::pin(replay::run(scanner, &mut listing, earlier.take())).await {
                 Ok((newest, report)) => {
-                    // A continued replay would not meet the causes of these losses again.
+                    // The next attempt continues this replay only if it had no losses. Otherwise it
+                    // would start after their causes, and not report them.
                     earlier = report.losses.is_empty().then(|| newest.clone());
                     Box::pin(end::choose(
                         scanner,
@@ -539,7 +542,8 @@ async fn repair(
         let mut command =
             retry(|| store.replacement(stream, (chunks.clone(), is_page), at.index, entropy))
                 .await?;
-        // The replacements may have records that were erased since.
+        // The rebuilt chunks may contain records that were erased later, so State must schedule
+        // them for another scan.
         command.is_repair = true;
         replay
             .state_mut()

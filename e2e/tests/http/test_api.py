@@ -110,14 +110,14 @@ class Api(TestCase):
     def check_appends(self):
         start = self.api.get("/streams/orders").json()["next"]
         trace = {"traceparent": "00-1-2-01", "tracestate": "a=b"}
-        first = self.append(b"\x00\xff", {"If-Match": f'"{start}"', "Pyramid-Header-Source": "shop", "Pyramid-Key": "Z%C3%BC+%20", **trace}).json()
+        first = self.append(b"\x00\xff", {"If-Match": f'"{start}"', "Pyramid-Header-Source": "shop", "Pyramid-Key": "Z%C3%BC+", **trace}).json()
         self.assert_problem(self.append("late", {"If-Match": start}), 412, "WRONG_OFFSET", next_offset=1)
         self.assert_problem(self.append("other", {"If-Match": "1:0:1"}), 412, "STREAM_RECREATED")
         self.assert_problem(self.append("any", {"If-Match": "*"}), 400, "INVALID")
         second = self.append('"a"\n\n"b"\n', {"Content-Type": "application/x-ndjson", "If-Match": first["next"]}).json()
         self.assertEqual((second["first_offset"], second["next_offset"]), (1, 3))
         record = lines(self.api.get(RECORDS))[0]
-        self.assertEqual((record["key"], record["value_base64"], record["next"]), ("Zü+ ", "AP8=", first["next"]))
+        self.assertEqual((record["key"], record["value_base64"], record["next"]), ("Zü+", "AP8=", first["next"]))
         self.assertEqual({it["name"]: it["value"] for it in record["headers"]}, {"source": "shop", **trace})
 
     def check_split(self):
@@ -160,7 +160,7 @@ class Api(TestCase):
             ({"offset": 1, "max_bytes": 9}, [1]),
             ({"max_bytes": 0}, [0]),
             ({"last": 1}, [3]),
-            ({"key": "Zü+ "}, [0]),
+            ({"key": "Zü+"}, [0]),
             ({"key": "Zü"}, []),
             ({"key": "", "max_records": 2}, [1, 2]),
             ({"time_ms": everything[3]["time_ms"] + 1}, []),

@@ -254,7 +254,7 @@ spec:
                     type: string
                   recoveryWindowSeconds:
                     description: >-
-                      How far back a recovery can end, and how far a copy of the bucket may lag, in
+                      How far back an export can read, and how far a copy of the bucket may lag, in
                       seconds. Deleted Streams and old keys leave the bucket after one to three such
                       windows. Defaults to 3600.
                     format: int32

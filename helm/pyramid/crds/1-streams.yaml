@@ -104,10 +104,40 @@ spec:
                 - Retain
                 - Delete
                 type: string
+              erasers:
+                description: >-
+                  The service accounts that may erase records, which cannot be undone. Defaults
+                  to none.
+                items:
+                  description: A reference to a service account.
+                  properties:
+                    namespace:
+                      default: ""
+                      description: The namespace of the service account. Defaults to the Stream's namespace.
+                      maxLength: 63
+                      pattern: ^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$
+                      type: string
+                    serviceAccount:
+                      description: >-
+                        The name of the service account, or "*" for all service accounts in the
+                        namespace.
+                      maxLength: 253
+                      minLength: 1
+                      pattern: ^([*]|[a-z0-9]([a-z0-9.-]*[a-z0-9])?)$
+                      type: string
+                  required:
+                  - serviceAccount
+                  type: object
+                maxItems: 32
+                type: array
+                x-kubernetes-list-map-keys:
+                - namespace
+                - serviceAccount
+                x-kubernetes-list-type: map
               managers:
                 description: >-
-                  The service accounts that may trim or erase records, and seal chunks. Defaults
-                  to none.
+                  The service accounts that may trim records, seal chunks, and change producers
+                  and cursors. Defaults to none.
                 items:
                   description: A reference to a service account.
                   properties:

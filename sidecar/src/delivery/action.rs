@@ -253,7 +253,7 @@ pub(super) enum Effect {
     /// All streams of the subscription must check their positions.
     CheckAll,
     /// What the shards know about each other's positions is outdated.
-    ForgetSiblings,
+    ForgetOtherShards,
     /// The Writer needs the status without the usual delay.
     ReportNow,
     /// The application has reached the end of the stream.

@@ -248,7 +248,8 @@ fn probe(
     let index = turn.checked_rem(existing.clone().count())?;
     let assigned = existing.nth(index)?;
     let settings = StreamSettings::from_assignment(assignment, assigned, &[], default_timeout)?;
-    // With shards, no slow push holds a lock on the position of the whole stream.
+    // The probe names the whole stream even if it has shards. It then waits for no lock that the
+    // slow push of a shard holds.
     let stream: StreamName = assigned.stream.parse().ok()?;
     let key = SubscribedStream {
         subscription: subscription.into(),

@@ -44,7 +44,8 @@ struct Regression {
 impl Claims {
     /// Returns whether the claim that a push has led to `position` must be verified.
     pub(super) fn needs_verification(&self, pushed: &PushSummary, position: Position) -> bool {
-        // An idle shard moves every few seconds, and nothing is lost if it does not.
+        // An idle shard pushes a move without records every few seconds. Nothing is lost if that is
+        // not stored, so it is not verified.
         let is_among_first = !self.has_stored_records && !pushed.is_move;
         pushed.base != Some(position) && (is_among_first || self.regression.is_some())
     }

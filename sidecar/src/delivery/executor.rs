@@ -118,8 +118,9 @@ impl Executor {
                 if let Ok(push) = timeout(push_timeout, &mut sending).await {
                     return push.map(Event::Pushed);
                 }
-                // A single record may get extra time, but it must not hold a slot for that long.
-                // It keeps its turn, so the retry slots must still bound how many of those it can take.
+                // The push has a single record, and has been given more than the timeout. It frees
+                // its push slot for other streams. If it holds a turn of a limited application, it
+                // keeps its retry slot, which bounds how many turns slow pushes can take.
                 drop(push_slot);
                 self.retry_slot.take_if(|_| turn.is_none());
                 Event::Pushed(sending.await?)
@@ -315,7 +316,8 @@ async fn send(
     let records = summary.records();
     let started_at = Instant::now();
     if let Some(adapter) = adapter {
-        // Only the requests show the endpoint's health, because the Writer answers the rest.
+        // The Writer answers pushes without records, so only the adapter's requests show the health
+        // of the endpoint.
         let observe = |result: &SendResult, records| {
             shared.application_health.record_push(result);
             shared.metrics.pushed_records.inc_by(records);

@@ -58,7 +58,7 @@ pub(crate) enum HaltReason {
         safe: Option<Offset>,
     },
     /// The Writer was recovered with data loss, and another shard is past the surviving records.
-    SiblingPastLoss {
+    OtherShardPastLoss {
         /// The position of that shard.
         past: Position,
         safe: Option<Offset>,
@@ -106,7 +106,7 @@ impl HaltReason {
         match self {
             Self::StreamRecreated { .. } => PushState::HaltedStreamRecreated,
             Self::EpochChanged { .. }
-            | Self::SiblingPastLoss { .. }
+            | Self::OtherShardPastLoss { .. }
             | Self::Shards(ShardFault::PositionsLost) => PushState::HaltedEpochChanged,
             Self::Shards(_) => PushState::HaltedShardMismatch,
             Self::Trimmed { .. } => PushState::HaltedTrimmed,
@@ -149,7 +149,7 @@ impl HaltedShards {
         let (stored, offsets) = match *halt {
             HaltReason::StreamRecreated { stored, .. } => (stored, 0..u64::MAX),
             HaltReason::EpochChanged { stored, safe }
-            | HaltReason::SiblingPastLoss { past: stored, safe } => {
+            | HaltReason::OtherShardPastLoss { past: stored, safe } => {
                 (stored, safe.map_or(0..u64::MAX, after))
             }
             HaltReason::Trimmed { stored } => (stored, 0..stream.first_offset.get()),

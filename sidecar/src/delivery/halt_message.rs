@@ -93,7 +93,7 @@ fn cause(halt: &HaltReason) -> String {
         HaltReason::EpochChanged { stored, safe } => {
             format!("the application is at {stored}, but {}", loss(*safe))
         }
-        HaltReason::SiblingPastLoss { past, safe } => format!(
+        HaltReason::OtherShardPastLoss { past, safe } => format!(
             "this shard waits for another one, which is at {past}, although {}",
             loss(*safe)
         ),
@@ -189,7 +189,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         }
         // The pusher has seen the Writer's positions from both before and after a recovery.
         HaltReason::EpochChanged { .. }
-        | HaltReason::SiblingPastLoss { .. }
+        | HaltReason::OtherShardPastLoss { .. }
         | HaltReason::Shards(ShardFault::Missing(_) | ShardFault::MissingRoot)
             if context.handler.follows_recoveries =>
         {
@@ -201,7 +201,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             Some(Offset::START),
         ),
         HaltReason::EpochChanged { stored, safe }
-        | HaltReason::SiblingPastLoss { past: stored, safe } => {
+        | HaltReason::OtherShardPastLoss { past: stored, safe } => {
             let change = match safe {
                 Some(_) => "undo their effects",
                 None => "if this is the right Writer, undo back to an OFFSET that both share",
@@ -231,7 +231,8 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             (stored, by_hand("find the cause"), Some(next))
         }
     };
-    // A trim can overtake any halt, and the move then passes a second gap.
+    // While a stream is halted, a trim may pass the target of the move. The move then leaves out
+    // the trimmed records too.
     let is_trim = matches!(halt, HaltReason::Trimmed { .. });
     let second_gap = match offset.zip(context.stream.map(|view| view.first_offset)) {
         Some((offset, first)) if offset < first && !is_trim => format!(
@@ -475,7 +476,7 @@ mod tests {
                 "8:1:10 --through 30 --to 8:2:9",
             ),
             (
-                HaltReason::SiblingPastLoss {
+                HaltReason::OtherShardPastLoss {
                     past: at(1, 30),
                     safe: Some(safe),
                 },

@@ -351,7 +351,7 @@ impl Delivery {
         }
     }
 
-    fn has_siblings(&self) -> bool {
+    fn is_sharded(&self) -> bool {
         self.key.cursor.shard != Shard::WHOLE
     }
 

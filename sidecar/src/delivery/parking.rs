@@ -99,7 +99,8 @@ impl ParkingTarget {
             name: name.to_owned(),
             value: value.into(),
         };
-        // The producer must not be able to forge them.
+        // The original may have headers with these names. They are dropped, so that a producer
+        // cannot forge them.
         record
             .headers
             .retain(|own| headers.iter().all(|(name, _)| own.name != *name));

@@ -57,7 +57,7 @@ impl Publisher {
         let subscription = &*self.key.subscription;
         match effect {
             Effect::CheckAll => board.check_all(subscription),
-            Effect::ForgetSiblings => self.group.forget(),
+            Effect::ForgetOtherShards => self.group.forget(),
             Effect::ReportNow => board.request_report(subscription),
             Effect::CaughtUp => board.mark_caught_up(&self.key),
             Effect::Responded {
@@ -115,16 +115,16 @@ impl Publisher {
     fn log_mismatch(&self, actual: Option<Position>) {
         let stream = &self.key.cursor;
         let subscription = &*self.key.subscription;
-        let has_siblings = stream.shard != Shard::WHOLE;
+        let is_sharded = stream.shard != Shard::WHOLE;
         let fault = format!("{} mismatch {}", stream.stream, actual.is_some());
-        if has_siblings && !self.admit(&fault) {
+        if is_sharded && !self.admit(&fault) {
             return;
         }
         if let Some(position) = actual {
             tracing::info!(
                 %stream, subscription, "resuming at the application's position {position}"
             );
-        } else if has_siblings {
+        } else if is_sharded {
             tracing::warn!(%stream, subscription, "the application has lost the shard's position");
         } else {
             tracing::warn!(

@@ -323,7 +323,8 @@ impl GroupClient {
                 }
             }
             if let Step::TestHandler { at, .. } | Step::Split { at, .. } = step {
-                // The children will inherit this position, which needs no change of its epoch.
+                // A survey splits nothing. If the parent's position is already in the current
+                // epoch, the shard will inherit it, so that is the result.
                 if surveyed.is_some_and(|it| (it.stream_id, it.epoch) == (at.stream_id, at.epoch)) {
                     return Ok(Ok(at));
                 }
@@ -473,8 +474,9 @@ impl GroupClient {
                 past: position,
                 safe,
             })),
-            // The Writer checks the epoch first. These halts concern only their own shard. If it
-            // knows a higher epoch, `stream` is outdated.
+            // The Writer checks the epoch before the offset, so these refusals show that the
+            // position has survived the recovery. They halt only their own shard. A position from a
+            // later epoch than `stream` shows instead that `stream` is outdated.
             RefusalAction::Halt(HaltReason::Trimmed { .. } | HaltReason::RecordsLost { .. })
                 if position.epoch < stream.epoch =>
             {
@@ -511,8 +513,9 @@ impl GroupClient {
     }
 }
 
-/// Returns the siblings of `own`, including itself, whose position is in another epoch. One in
-/// another stream is halted by itself, and has applied nothing of this one.
+/// Returns the shards whose position is in another epoch, which may include `own`. A shard whose
+/// position is in another stream is left out: it halts by itself, and has applied no record of this
+/// one.
 fn outdated(own: Shard, positions: &[Position], stream: StreamView) -> Vec<(Shard, Position)> {
     let all = own.count().shards().zip(positions.iter().copied());
     all.filter(|(_, at)| at.stream_id == stream.stream_id && at.epoch != stream.epoch)

@@ -138,7 +138,8 @@ impl Skips {
             .iter()
             .filter(|(at, ..)| (at.stream_id, at.epoch) == (stored.stream_id, stored.epoch))
             .filter(|(at, end, to)| (at.offset..*end).contains(&stored.offset) && *to != stored)
-            // A move that starts later may follow one whose target lies within its own range.
+            // If the target of a move lies within its own range, a second move may start there. The
+            // one that starts last applies.
             .max_by_key(|(at, ..)| at.offset)
             .map(|(.., to)| *to)
     }

@@ -209,7 +209,7 @@ impl StreamWorker {
                 }
                 () = self.signals.changed(), if is_idle => return None,
                 () = or_never(check_at.map(sleep_until)) => return None,
-                // The action continues after the following two.
+                // The last two branches do not interrupt the action.
                 () = &mut contended, if may_stall && self.reader.is_some() => {
                     delivery.release_buffer();
                     self.reader = None;

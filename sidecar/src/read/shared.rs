@@ -9,7 +9,7 @@
 //! - If two reads meet, one of them ends.
 //! - A read of history waits for shards that are full or behind it, unless they fail or hang.
 //!
-//! A whole stream is shard 0 of 1. It has no sibling to wait for, and takes batches as they are,
+//! A whole stream is shard 0 of 1. It has no other shard to wait for, and takes batches as they are,
 //! except that erased records belong to no shard.
 //!
 //! `docs/decisions/0038-shards-share-their-reads.md` gives the reasons and the costs.

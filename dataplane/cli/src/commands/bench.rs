@@ -8,10 +8,10 @@ use anyhow::ensure;
 use clap::Subcommand;
 use pyramid_protocol::limits::APPEND_RECORDS_MAX;
 use pyramid_runtime::{millis, size};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use self::harness::{
-    AppendStats, BenchResult, LatencySummary, StopCondition, TempStreams, Throughput, Workload,
+    AppendStats, LatencySummary, StopCondition, TempStreams, Throughput, Workload,
 };
 use crate::connection::{self, WriterTarget};
 use crate::output::{Output, ProgressIndicator, pluralize, print_notice};
@@ -58,7 +58,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     if let (Err(_), Err(error)) = (&result, &removed) {
         print_notice(&format!("{error:#}"));
     }
-    let BenchResult { text, json } = result?;
+    let (text, json) = result?;
     let printed = output.print_all(text.lines(), [json]);
     removed?;
     printed
@@ -128,11 +128,12 @@ struct AppendArgs {
 /// The report omits pauses between acknowledgements that are shorter than this.
 const REPORTED_PAUSE_MIN: Duration = Duration::from_millis(100);
 
+/// Runs the benchmark, and returns its result as text and as JSON.
 async fn run_append(
     args: AppendArgs,
     target: &WriterTarget,
     temp: &mut TempStreams,
-) -> anyhow::Result<BenchResult> {
+) -> anyhow::Result<(String, Value)> {
     let AppendArgs {
         producers,
         records,
@@ -196,7 +197,7 @@ async fn run_append(
         "longest_pause_ms": millis(appended.longest_pause),
         "refusals": appended.refusals,
     });
-    Ok(BenchResult { text, json })
+    Ok((text, json))
 }
 
 /// Returns a report line with a leading newline, if less than 90% of the requested rate was reached.

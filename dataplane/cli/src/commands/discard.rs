@@ -44,7 +44,8 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let backend = backend.resolve()?;
     if !yes {
         confirm(&format!(
-            "Delete the abandoned records of epoch {epoch} for good?"
+            "Delete the abandoned records of epoch {epoch} for good, and give up those that its \
+             replicas have not handed in?"
         ))
         .await?;
     }

@@ -68,6 +68,10 @@ Exit codes:
   3   Objects that the export needs are damaged or missing
   74  The object store could not be read")]
 pub(crate) struct Args {
+    // This must come first, because clap removes each field from the matches as it parses it.
+    #[command(flatten)]
+    source: SourceFlags,
+
     /// The name of the stream. In the bucket of a Writer on Kubernetes, it is NAMESPACE/NAME.
     #[arg(value_name = "STREAM")]
     stream: String,
@@ -105,9 +109,6 @@ pub(crate) struct Args {
     /// Read only chunks; see docs/reference/recovery.md#the-last-resort.
     #[arg(long, hide = true, help_heading = BUCKET_HEADING)]
     from_chunks: bool,
-
-    #[command(flatten)]
-    source: SourceFlags,
 
     #[command(flatten)]
     backend: BackendArgs,
@@ -366,5 +367,24 @@ mod tests {
             .filter(|id| !["from_bucket", "store_ca"].contains(id))
             .collect();
         assert_eq!(ids, BUCKET_FLAGS);
+    }
+
+    #[test]
+    fn source_is_found_among_own_and_shared_flags() {
+        for (flag, bucket, writer) in [
+            ("--until=5m", Some("until"), None),
+            ("--allow-loss", Some("allow-loss"), None),
+            ("--kek-file=kek", Some("kek-file"), None),
+            ("--writer=a:1", None, Some("writer")),
+            ("--from=1", None, None),
+        ] {
+            let matches = crate::parser().get_matches_from(["pyramid", "export", "orders", flag]);
+            let matches = matches.subcommand_matches("export").unwrap();
+            let source = Args::from_arg_matches(matches).unwrap().source;
+            assert_eq!(
+                (source.bucket.as_deref(), source.writer.as_deref()),
+                (bucket, writer)
+            );
+        }
     }
 }

@@ -100,10 +100,21 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let bucket = &bucket;
     let (report, verified) = bucket::with_progress(|progress| async move {
         let recovery = bucket.plan(planning, progress).await?;
-        let verified = recovery
+        let mut verified = recovery
             .verify(options)
             .await
             .map_err(bucket::explain_error)?;
+        let replaced = Box::pin(recovery.replaced_writers()).await;
+        for writer in replaced.map_err(bucket::explain_error)? {
+            verified.notes.extend(writer.is_pending().then(|| Finding {
+                object: None,
+                message: format!(
+                    "the volumes of epoch {} may have acknowledged records that the object store \
+                     lacks; see --after-recovery",
+                    writer.epoch
+                ),
+            }));
+        }
         Ok((recovery.report().clone(), verified))
     })
     .await?;

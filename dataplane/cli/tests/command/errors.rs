@@ -160,7 +160,7 @@ fn missing_stream_suggests_stream_create() {
         &["append", "orders", "tea"],
         &["append", "orders", "tea", "--producer", "p"],
         &["read", "orders"],
-        &["stream", "tail", "orders", "-f"],
+        &["tail", "orders", "-f"],
         &["seal", "orders"],
         &["trim", "orders", "1"],
     ] {

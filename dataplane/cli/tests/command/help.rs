@@ -29,7 +29,8 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 18] = [
+const EXPECTED_ERRORS: [(&str, &str); 19] = [
+    ("verify --after-recovery", "shows no finished recovery"),
     ("discard 1830571946205", "no object of epoch"),
     ("--unchanged-since 4711", "recreated"),
     ("keys end-window --yes", "no key is retiring"),

@@ -270,7 +270,7 @@ fn grant_applies_immediately_to_one_permission() {
     );
     let mut erase = dev.command(["stream", "erase", "orders", "--offset=0", "--yes"]);
     let error = run(erase.args(["--reason=test", "--tls", &reports])).expect_failure(1);
-    assert!(error.contains("grant orders --manage NAME`"), "{error}");
+    assert!(error.contains("grant orders --erase NAME`"), "{error}");
     dev.run(["stream", "grant", "orders", "--append", "reports"])
         .ok();
     dev.run(append).ok();

@@ -210,25 +210,22 @@ fn read_flags_select_the_range() {
         (&["read", "orders", "--from", "1", "--limit", "2"], "1 2"),
         (&["read", "orders", "--last", "2"], "3 4"),
         (&["read", "orders", "--since", &time_ms], "0 1 2 3 4"),
-        (&["stream", "tail", "orders", "--last", "1"], "4"),
-        (&["stream", "tail", "orders"], "0 1 2 3 4"),
+        (&["tail", "orders", "--last", "1"], "4"),
+        (&["tail", "orders"], "0 1 2 3 4"),
         (&["read", "orders", "--since", "1d"], "0 1 2 3 4"),
         (&["read", "orders", "--since=+1d", "-f", "--to=5"], ""),
         (&["read", "orders", "--until", "1d"], ""),
         (&["read", "orders", "--until", &time_ms], ""),
         (
-            &["stream", "tail", "orders", "--until=+1d", "-f", "--to=5"],
+            &["tail", "orders", "--until=+1d", "-f", "--to=5"],
             "0 1 2 3 4",
         ),
         (&["read", "orders", "--from", "1", "--to", "3"], "1 2"),
         (&["read", "orders", "--from", "3", "--to", "3"], ""),
         (&["read", "orders", "--to", "99"], "0 1 2 3 4"),
         (&["read", "orders", "--to", "5", "--follow"], "0 1 2 3 4"),
-        (
-            &["stream", "tail", "orders", "--last", "2", "--to", "3"],
-            "1 2",
-        ),
-        (&["stream", "tail", "orders", "--until", &time_ms], ""),
+        (&["tail", "orders", "--last", "2", "--to", "3"], "1 2"),
+        (&["tail", "orders", "--until", &time_ms], ""),
     ];
     for (arguments, expected) in cases {
         let mut command = dev.command(["stream"]);

@@ -207,7 +207,8 @@ impl Session {
     async fn receive(&mut self, decoded: DecodedRequest<pb::AppendRequest>) {
         let mut request = decoded.message;
         let bytes = request.payload_len();
-        let (streams, queued) = (self.streams.len(), self.queued.len());
+        let streams = self.streams.len();
+        let queued = self.queued.len();
         let reservation = match self.window.reserve(bytes, decoded.memory, streams, queued) {
             Ok(reservation) => reservation,
             Err(exhausted) => return self.close_on_read_error(Refusal::from(exhausted).into()),

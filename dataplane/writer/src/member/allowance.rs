@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pyramid_protocol::limits::ERASURE_SELECTORS_MAX;
+use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_runtime::Threads;
 use pyramid_state::Tenant;
 use pyramid_wal::WalUsage;
@@ -27,6 +29,10 @@ const BULK_TURNS: usize = 8;
 /// The number of commands that a tenant may have in the appender. Further ones wait in their calls, so
 /// they neither delay the commands of others nor pass the check of the metadata.
 const TENANT_COMMANDS_MAX: usize = 64;
+
+/// An erasure takes a slot for this many keys and ranges. The largest one is then applied alone, so
+/// the appends of other tenants never wait for a series of them.
+const SELECTORS_PER_SLOT: usize = ERASURE_SELECTORS_MAX.div_ceil(TENANT_COMMANDS_MAX);
 
 /// The minimum time between two replays of a tenant. Each wakes all watchers of the configuration.
 const REPLAY_INTERVAL: Duration = Duration::from_millis(50);
@@ -110,6 +116,20 @@ impl Allowance {
         self.commands.semaphore().acquire_owned().await.ok()
     }
 
+    /// Waits for as many slots as the work of applying `command` needs. The result is never `None`.
+    pub(crate) async fn slots_for(&self, command: &Command) -> Option<OwnedSemaphorePermit> {
+        let Command::Erase(erase) = command else {
+            return self.command_slot().await;
+        };
+        let count = (erase.key_digests.len() + erase.ranges.len()).div_ceil(SELECTORS_PER_SLOT);
+        let count = u32::try_from(count.clamp(1, TENANT_COMMANDS_MAX)).ok()?;
+        self.commands
+            .semaphore()
+            .acquire_many_owned(count)
+            .await
+            .ok()
+    }
+
     /// Waits until the tenant may propose a replay. The wait comes first, so cancelling gains nothing.
     pub(crate) async fn pace_replay(&self) {
         let _turn = self.replays.take().await;
@@ -124,7 +144,25 @@ impl Allowance {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+    use pyramid_protocol::pb::stored::v1::{Erase, OffsetRange};
+
     use super::*;
+
+    #[tokio::test]
+    async fn large_erasures_of_a_tenant_are_proposed_one_at_a_time() {
+        let allowances = Allowances::new(Threads::Inline, Admission::new(0, Arc::default()));
+        let allowance = allowances.of(&Caller::Local);
+        for (selectors, is_concurrent) in [(1, true), (ERASURE_SELECTORS_MAX, false)] {
+            let command = Command::Erase(Erase {
+                ranges: vec![OffsetRange::default(); selectors],
+                ..Default::default()
+            });
+            let _first = allowance.slots_for(&command).await;
+            let second = allowance.slots_for(&command).now_or_never();
+            assert_eq!(second.is_some(), is_concurrent);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn replays_of_a_tenant_are_paced() {

@@ -56,7 +56,8 @@ impl Owners {
 
     async fn read_files(chunks: &ChunkStore, skips_old: bool) -> Result<Self, Error> {
         let mut owners = Self::default();
-        // A file is written before the objects of its epoch, so in this order none seems to be lost.
+        // An epoch's file is written before its objects. If the files were listed first, an epoch
+        // that starts in between would seem to have lost its file.
         for directory in [Directory::Archive, Directory::Snapshots] {
             Box::pin(owners.add_objects(chunks, directory))
                 .await
@@ -242,7 +243,9 @@ impl Owners {
         if heads.is_empty() {
             heads = self.leaves();
         }
-        // An interrupted recovery is no history of its own if another line has all that it stands for.
+        // An interrupted recovery leaves an epoch without objects, in which no Writer has run. It
+        // is no head if the line of another head contains all epochs of its own line that were
+        // used.
         for head in heads.clone() {
             let mut used = self.line(head);
             used.retain(|it| self.has_objects(*it) || self.has_run(*it));
@@ -262,7 +265,9 @@ impl Owners {
             if let Some(predecessors) = self.recorded_predecessors(epoch) {
                 leaves.retain(|it| !predecessors.contains(it));
             } else {
-                // A guess must not end an epoch whose own file says that it continues.
+                // No file records the predecessors of `epoch`, so they are guessed from the
+                // numbers. An epoch that has a file stays, because that file would name a
+                // successor.
                 leaves.retain(|it| self.files.contains_key(it) || !may_succeed(epoch, *it));
             }
         }
@@ -277,7 +282,8 @@ impl Owners {
         }
         let parent = self.parent(epoch);
         let mut predecessors = self.file(epoch).or(parent)?.predecessors.clone();
-        // A restored file lists only the ancestors of its log.
+        // A file that was lost and written again lists only the epochs that its Writer's log
+        // descends from. The parent is added, because it need not be one of them.
         predecessors.extend(parent.map(|file| file.epoch));
         Some(predecessors)
     }
@@ -322,7 +328,8 @@ pub(crate) async fn read_confirmed(chunks: &ChunkStore, epoch: u64) -> Result<Fi
     let mut before = read_file(chunks, epoch).await;
     for _ in 1..CONFIRMING_READS_MAX {
         let found = read_file(chunks, epoch).await;
-        // Two reads with different damage give the same error.
+        // Two reads that were damaged in different ways return the same error, so equal errors of
+        // this kind confirm nothing.
         let is_invalid = matches!(found, Err(Error::InvalidFile { .. }));
         if found == before && !is_invalid {
             break;

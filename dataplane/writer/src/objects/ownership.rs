@@ -261,8 +261,9 @@ impl BucketParts {
     /// Fences this replica, for the rest of this process at least.
     fn fence(&self, why: StopReason) {
         let is_newer = |why: &StopReason| matches!(why, StopReason::NewerVersion { .. });
-        // A newer version that finds this log's incarnation in the file must be able to end the fence.
-        // So must another key file.
+        // A later process ends a fence when it finds this log's incarnation in the file, unless the
+        // fence names that incarnation. If an upgrade or another key file resolves the conflict,
+        // the fence therefore names none.
         let is_proven = !is_newer(&why) && !matches!(why, StopReason::MissingKey(_));
         let found = self.findings.file.lock().clone();
         let found = found.filter(|file| self.is_own(file) && is_proven);
@@ -271,7 +272,8 @@ impl BucketParts {
             .unwrap_or_default();
         // The lock makes the conflict and its fence appear together.
         let mut conflict = self.findings.conflict.lock();
-        // The other objects of a newer version may look like a rollback.
+        // Once a newer version has written the file, its other objects may look like a rollback.
+        // The first reason is then the true one.
         if conflict.as_ref().is_some_and(is_newer) {
             return;
         }
@@ -292,8 +294,8 @@ impl BucketParts {
         }
     }
 
-    /// Ends a fence from before the start if `file` refutes it. One that this process has raised
-    /// stays, because `file` may be from a read that started earlier.
+    /// Ends a fence from before the start if `file` refutes it. A fence that this process has
+    /// raised stays, because `file` may be from a read that started before the conflict was found.
     async fn end_refuted_fence(&self, file: &OwnerFile) {
         let Some(fence) = self.consensus.fence() else {
             return;
@@ -673,7 +675,8 @@ impl Ownership {
     /// that point may reappear under the same epoch.
     async fn check_lineage(&self, file: &OwnerFile) -> Result<(), Error> {
         if let Some(successor) = file.successor {
-            // This volume may be a backup from before an attempt that has succeeded.
+            // The successor in the file is an attempt to continue from this volume. If that attempt
+            // has succeeded, this volume is a backup from before it, which the search finds out.
             if self.parts.has_fenced_itself() {
                 drop(timeout(FILE_TIMEOUT, self.parts.check_for_successor()).await);
             }
@@ -749,7 +752,8 @@ impl Ownership {
                 }
                 ClaimStep::Restore(incarnation) => {
                     self.check_for_unrecorded_successor().await?;
-                    // A challenge that was lost with the file has had no response.
+                    // The file is missing, and any challenge with it. That must not count as a
+                    // response.
                     claim.challenge = None;
                     let mut own = self.owner_file_as_holder(incarnation);
                     own.holder = UNKNOWN_HOLDER;
@@ -840,7 +844,8 @@ impl Ownership {
             ..
         } = &*self.parts;
         let (own, has_objects) = view.read(|state, _| (state.incarnation(), state.has_objects()));
-        // A replica becomes a voter only after it has found the file.
+        // If there are other voters, the file has existed, because a replica becomes a voter only
+        // after it has found the file.
         let has_objects = has_objects
             || !consensus
                 .members()

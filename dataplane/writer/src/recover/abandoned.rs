@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use pyramid_protocol::{Offset, StreamId};
+use pyramid_protocol::{Offset, StreamId, StreamName};
 use pyramid_state::{State, Stream};
 use pyramid_storage::object_names::ChunkName;
 use pyramid_storage::object_store;
@@ -51,7 +51,8 @@ pub(super) async fn find_all(
         search.add_all_chunks().await?;
         search.add_key_objects().await?;
     }
-    // What follows in its own epoch is only newer than this check.
+    // The running Writer stores further objects in its own epoch. They are newer than `state`, but
+    // not abandoned.
     search.epochs.remove(&state.epoch());
     search.finish().await
 }
@@ -282,14 +283,19 @@ impl<'a> AbandonedSearch<'a> {
     async fn finish(mut self) -> Result<Vec<AbandonedEpoch>, Error> {
         let mut found = Vec::new();
         for (epoch, EpochContents { offsets, error }) in std::mem::take(&mut self.epochs) {
-            let mut by_name = BTreeMap::<String, Vec<_>>::new();
+            let mut by_name = BTreeMap::<String, Vec<(StreamId, _)>>::new();
             for (id, offsets) in offsets {
                 let name = self.name(id).await?;
                 by_name.entry(name).or_default().push((id, offsets));
             }
             let mut streams = Vec::new();
             for (name, ranges) in by_name {
-                let unique = (ranges.len() == 1).then_some(name.as_str());
+                // The live history may have another stream of that name.
+                let parsed = name.parse::<StreamName>().ok();
+                let live = parsed.and_then(|it| self.state.stream_by_name(&it));
+                let is_unique =
+                    matches!(&ranges[..], [(id, _)] if live.is_none_or(|it| it.id == *id));
+                let unique = is_unique.then_some(name.as_str());
                 streams.extend(
                     ranges
                         .into_iter()

@@ -37,13 +37,16 @@ pub struct ReplacedWriter {
 impl ReplacedWriter {
     fn new(epoch: u64, is_discarded: bool, receipts: &[HandInReceipt]) -> Self {
         let own = receipts.iter().filter(|it| it.epoch == epoch);
-        let nodes: BTreeSet<_> = own.clone().map(|it| it.node_id).collect();
+        // A replica with older members may have been removed since.
+        let newest = own.clone().max_by_key(|it| it.members_index);
+        let index = newest.map(|it| it.members_index);
+        let voters = own.filter(|it| Some(it.members_index) == index);
+        let nodes: BTreeSet<_> = voters.map(|it| it.node_id).collect();
         Self {
             epoch,
             is_discarded,
             receipt_count: nodes.len() as u64,
-            // A replica that lagged may have missed a change of the members.
-            voter_count: own.max_by_key(|it| it.log_end).map(|it| it.voter_count),
+            voter_count: newest.map(|it| it.voter_count),
         }
     }
 
@@ -53,9 +56,29 @@ impl ReplacedWriter {
         self.voter_count
             .is_some_and(|voters| 2 * self.receipt_count > voters)
     }
+
+    /// Returns whether its volumes may have acknowledged records that were not given up.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        !self.is_discarded && !self.has_handed_in()
+    }
 }
 
 impl Recovery {
+    /// Returns the Writers of the earlier epochs, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the object store does.
+    pub async fn replaced_writers(&self) -> Result<Vec<ReplacedWriter>, Error> {
+        let state = self.state();
+        let listed = receipts::list(&self.scanner.chunks).await;
+        let listed = listed.map_err(Error::Store)?;
+        let ancestors = state.lineage().filter(|it| *it != state.epoch());
+        let describe = |epoch| ReplacedWriter::new(epoch, state.is_discarded(epoch), &listed);
+        Ok(ancestors.map(describe).collect())
+    }
+
     /// Returns what the recoveries of this history have left to do. It lists all chunks.
     ///
     /// # Errors
@@ -65,8 +88,7 @@ impl Recovery {
         Box::pin(async move {
             let state = self.state();
             // A receipt follows its records, so in this order none of those is missed.
-            let listed = receipts::list(&self.scanner.chunks).await;
-            let listed = listed.map_err(Error::Store)?;
+            let replaced_writers = self.replaced_writers().await?;
             let abandoned = Box::pin(abandoned::find_all(&self.scanner, state)).await?;
             let mut ended_producers = Vec::new();
             for stream in state.streams_by_name("", None) {
@@ -78,15 +100,35 @@ impl Recovery {
                     }
                 }
             }
-            let ancestors = state.lineage().filter(|it| *it != state.epoch());
             Ok(Aftermath {
                 subscriptions: state.subscriptions("").map(|it| it.name.clone()).collect(),
                 ended_producers,
-                replaced_writers: ancestors
-                    .map(|epoch| ReplacedWriter::new(epoch, state.is_discarded(epoch), &listed))
-                    .collect(),
+                replaced_writers,
                 abandoned,
             })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removed_replica_does_not_count_towards_a_majority() {
+        let has_handed_in = |nodes: [(u64, u64); 2]| {
+            let receipts = nodes.map(|(node_id, members_index)| HandInReceipt {
+                epoch: 0,
+                node_id,
+                members_index,
+                voter_count: 3,
+                changed_index: 9,
+                record_count: 0,
+            });
+            ReplacedWriter::new(0, false, &receipts).has_handed_in()
+        };
+        assert!(has_handed_in([(2, 7), (4, 7)]));
+        assert!(!has_handed_in([(2, 7), (3, 5)]));
+        assert!(!has_handed_in([(2, 7), (2, 7)]));
     }
 }

@@ -53,7 +53,8 @@ impl Window {
     pub(super) fn new(listing: &BucketListing, state: &State) -> Self {
         let retained = state.recovery_window().snapshots.first();
         let oldest = retained.map_or((state.epoch(), 0), |it| (it.epoch, it.index));
-        // The pruner deletes a snapshot before the next publication releases it.
+        // State may still retain a snapshot that the pruner has deleted, because only the next
+        // publication releases it. The window then starts at the oldest one that is listed.
         let mut listed = listing.snapshots.iter().map(|(it, _)| (it.epoch, it.index));
         let stored = listed
             .find(|it| *it >= oldest)
@@ -485,7 +486,8 @@ impl StreamAudit {
                     self.unused.push(name);
                 }
                 Ok(chunk) if chunk.next_offset <= next => {}
-                // The log accepts no older generation, but a leaked one can forge a chunk.
+                // The chunk has an older key generation than the stream. The log would not have
+                // accepted it, so it may be forged with a leaked key.
                 Ok(chunk) if chunk.key_generation < generation => {
                     let reason = "a rotation had already replaced its key".to_owned();
                     self.ignored.push(SkippedObject { key, reason });

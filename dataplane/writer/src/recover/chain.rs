@@ -126,7 +126,8 @@ impl ChainPaths {
         let follows = if base_offset == end.next {
             link.before == end.digest || link.before == DIGEST_UNKNOWN
         } else {
-            // The predecessor must be lost. If it exists, both chunks belong to another history.
+            // The chunk follows a gap, so its predecessor must be lost. If that exists, both chunks
+            // belong to another history.
             !self.ends.contains(&(base_offset, link.before))
         };
         follows

@@ -91,7 +91,8 @@ pub(super) async fn choose(
         has_unread_log |= report.has_unread_log();
     }
     let (checked, found) = loop {
-        // This comes first, so that a chunk with erasures can replace its lost original.
+        // The later erasures are adopted before the chunks are checked, so that a chunk with
+        // erasures can replace its lost original.
         let later = std::iter::once(&newest).chain(after_gap.as_deref());
         report.erased_streams = erasures::adopt(replay.state_mut(), later);
         let checked = audit::check_chunks(scanner, listing, &replay, only, entropy).await?;
@@ -221,7 +222,7 @@ async fn before_first(
     mut late: &[LateObject],
     (state, newest): (&State, &State),
 ) -> Result<Option<(RecoveredLog, ObjectKey)>, Error> {
-    // Usually it is the first of all.
+    // The search starts with the first late object, because that is usually the result.
     let mut first = None;
     let mut at = 0;
     while let Some((before, [object, after @ ..])) = late.split_at_checked(at) {

@@ -135,7 +135,8 @@ impl NewEpoch {
         image.drained_index = None;
         image.drained_since_index = None;
         image.wal_budgets.clear();
-        // A copy may still have the objects that an end of the window has deleted, which would repeat it.
+        // If the lost Writer has ended its recovery window, a copy of the bucket may still have the
+        // objects before that end. The new Writer forgets the end, or it would delete them too.
         if let Some(window) = &mut image.recovery_window {
             window.ended_index = None;
         }

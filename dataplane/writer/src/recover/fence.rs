@@ -160,7 +160,8 @@ impl Fencer {
         self.write(&own, None).await?;
         self.check(&fence).await?;
 
-        // If replication has undone the first write of another recovery, both get this far.
+        // Two recoveries both get this far if replication has undone the first write of one. The
+        // other's own file then still shows it.
         let listed = owner_file::list(&*self.chunks.store, &self.chunks.names).await;
         let mut listed = listed.map_err(Error::Store)?.into_iter();
         let is_new =
@@ -203,7 +204,7 @@ impl Fencer {
             let (file, version) = found.unzip();
             if let Some(file) = &file {
                 was_running |= file.holder.running;
-                // The term still shows that a Writer has run in the epoch.
+                // The ended file keeps the term, which shows that a Writer has run in the epoch.
                 ended.holder.term = file.holder.term;
                 ended.predecessors.clone_from(&file.predecessors);
                 ended.tags.clone_from(&file.tags);
@@ -326,7 +327,8 @@ impl Takeover<'_> {
         let known = owners.epochs();
         let is_unused =
             |it: u64| it > 0 && !owners.has_objects(it) && owners.last_run(it) != Some(it);
-        // One that has only abandoned a history has no other trace.
+        // A recovery that was stopped before it wrote its own file shows only as an unknown
+        // successor in the file of an epoch that it has ended.
         let mut successors = known.iter().filter_map(|it| owners.file(*it)?.successor);
         self.ended.iter().copied().any(is_unused) || successors.any(|it| !known.contains(&it.epoch))
     }

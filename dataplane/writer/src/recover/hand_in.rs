@@ -10,15 +10,11 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_runtime::Entropy;
 use pyramid_runtime::text::error_chain;
 use pyramid_state::State;
-use pyramid_state::entry::Entry;
 use pyramid_state::view::View;
-use pyramid_storage::object_store::RetryingStore;
 use pyramid_wal::{LogEntry, Wal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -26,15 +22,14 @@ use tokio::time::{Instant, sleep};
 use super::history::History;
 use super::listing::BucketListing;
 use super::scan::{ArchiveReader, BucketScanner};
+use super::survivor::{self, StoppedReplica, read_entries};
 use super::{replay, types};
 use crate::log::raft::Members;
 use crate::objects::archive::{self, Archive};
-use crate::objects::archiver::{self, ArchiveUploader, LoggedAppend};
+use crate::objects::archiver::{self, LoggedAppend};
 use crate::objects::cleanup::abandoned::archive_from;
 use crate::objects::owners::Owners;
 use crate::objects::receipts::{self, HandInReceipt};
-use crate::objects::settings::ShipperSettings;
-use crate::objects::store::ChunkStore;
 
 /// How long a replica waits for the recovery or the object store before it exits, and how often it
 /// tries. Its next start continues.
@@ -43,9 +38,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The number of attempts for each request.
 const TRIES_MAX: u32 = 3;
-
-/// The maximum bytes of entries that are read at a time.
-const READ_BYTES_MAX: u64 = 8 << 20;
 
 /// What has become of the records that the new Writer lacks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,10 +63,11 @@ fn records(count: u64) -> String {
 
 fn describe_complete(record_count: u64) -> String {
     match record_count {
-        0 => "the object store has all records of this volume".to_owned(),
+        0 => "the object store has all records of this volume, except those of deleted streams"
+            .to_owned(),
         _ => format!(
-            "this replica has handed in {} that the new Writer lacks; `pyramid verify` prints the \
-             commands for an export",
+            "this replica has handed in {} that the new Writer lacks, and none of deleted \
+             streams; `pyramid verify` prints the commands for an export",
             records(record_count)
         ),
     }
@@ -90,7 +83,7 @@ enum Error {
     Unfinished,
     #[error("the new Writer may have erased records, and its log is incomplete here: {0}")]
     Incomplete(String),
-    #[error("the new Writer has erased records since, which the upload could bring back")]
+    #[error("the new Writer has erased records since; if you import them, repeat its erasures")]
     Erased,
     #[error("their epoch was discarded")]
     Discarded,
@@ -109,18 +102,6 @@ impl Error {
             Self::Unfinished | Self::Incomplete(_) | Self::Bucket(_)
         )
     }
-}
-
-/// A replica that a successor has fenced, and whose Raft node has stopped.
-pub(crate) struct ReplacedReplica {
-    pub(crate) node_id: u64,
-    pub(crate) wal: Wal,
-    /// The state of the newest checkpoint.
-    pub(crate) view: Arc<View>,
-    pub(crate) chunks: ChunkStore,
-    pub(crate) entropy: Arc<dyn Entropy>,
-    pub(crate) settings: ShipperSettings,
-    pub(crate) feature_level_max: u32,
 }
 
 /// The entries of the replica's epoch after its newest snapshot, which had waited for the archive.
@@ -144,10 +125,11 @@ struct ArchivedRanges {
     is_forked: bool,
 }
 
-impl ReplacedReplica {
+impl StoppedReplica {
+    /// Uploads what only this volume has. A successor must have fenced the replica.
     pub(crate) async fn hand_in(self) -> HandIn {
         let mut record_count = None;
-        match Box::pin(self.run(&mut record_count)).await {
+        match Box::pin(self.try_hand_in(&mut record_count)).await {
             Ok(count) => HandIn::Complete(count),
             // The new Writer's State is not needed to see that everything is archived.
             Err(_) if record_count == Some(0) => HandIn::Complete(0),
@@ -160,21 +142,12 @@ impl ReplacedReplica {
 
     /// Returns the number of abandoned records. It keeps `unarchived` at or above the number of
     /// records that only this volume has.
-    async fn run(&self, unarchived: &mut Option<u64>) -> Result<u64, Error> {
-        let (wal, view) = (self.wal.clone(), Arc::clone(&self.view));
+    async fn try_hand_in(&self, unarchived: &mut Option<u64>) -> Result<u64, Error> {
         let level_max = self.feature_level_max;
-        let threads = self.chunks.threads;
-        let reading = threads.spawn_blocking(move || read_tail(&wal, &view, level_max));
-        let log = reading.await.map_err(io::Error::other)??;
+        let reading = self.with_log(move |wal, view| read_tail(wal, view, level_max));
+        let log = reading.await?;
         *unarchived = Some(count_records(&log.appends, &log.indexes));
-        let chunks = ChunkStore {
-            store: Arc::new(RetryingStore::new(
-                Arc::clone(&self.chunks.store),
-                TRIES_MAX,
-            )),
-            ..self.chunks.clone()
-        };
-        let scanner = BucketScanner::new(chunks, watch::Sender::default());
+        let scanner = BucketScanner::new(self.retrying_chunks(TRIES_MAX), watch::Sender::default());
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             match Box::pin(self.attempt(&scanner, &log, unarchived)).await {
@@ -196,13 +169,15 @@ impl ReplacedReplica {
     ) -> Result<u64, Error> {
         let chunks = &scanner.chunks;
         let epoch = log.state.epoch();
-        let own = (epoch, self.node_id, log.indexes.end);
+        // A single replica adds a blank entry at each start, so the end of its log would not do.
+        let changed_index = self.view.changed_index().unwrap_or(0);
+        let own = (epoch, self.identity.node_id, changed_index);
         let listed = receipts::list(chunks).await.map_err(types::Error::Store)?;
-        let is_own = |it: &&HandInReceipt| (it.epoch, it.node_id, it.log_end) == own;
+        let is_own = |it: &&HandInReceipt| (it.epoch, it.node_id, it.changed_index) == own;
         if let Some(receipt) = listed.iter().find(is_own) {
             return Ok(receipt.record_count);
         }
-        let archived = Box::pin(self.compare(scanner, log)).await?;
+        let archived = Box::pin(self.compare_archive(scanner, log)).await?;
         let successor = if archived.is_forked {
             Err(Error::Forked)
         } else {
@@ -228,13 +203,7 @@ impl ReplacedReplica {
         let successor = successor?;
         if record_count > 0 {
             check_successor(&successor, &log.state)?;
-            let uploader = ArchiveUploader::new(
-                self.wal.clone(),
-                Arc::clone(&self.view),
-                chunks.clone(),
-                Arc::clone(&self.entropy),
-                self.settings,
-            );
+            let uploader = self.uploader(chunks);
             for (range, term) in [(committed, None), (marked, Some(log.last_term))] {
                 let uploading = Box::pin(uploader.hand_in(epoch, range, term, &successor));
                 uploading.await.map_err(types::Error::Upload)?;
@@ -248,12 +217,13 @@ impl ReplacedReplica {
         }
         let record_count = count_records(&abandoned, &log.indexes);
         let members = members(&log.state);
-        if members.is_voter(self.node_id) {
+        if members.is_voter(self.identity.node_id) {
             let receipt = HandInReceipt {
                 epoch,
-                node_id: self.node_id,
+                node_id: self.identity.node_id,
+                members_index: log.state.membership().map_or(0, |(at, _)| at.index),
                 voter_count: members.voters.union(&members.outgoing).count() as u64,
-                log_end: log.indexes.end,
+                changed_index,
                 record_count,
             };
             let storing = receipts::store(chunks, receipt);
@@ -264,7 +234,7 @@ impl ReplacedReplica {
 
     /// Compares the entries of the archive with the log. Names would not do, because other replicas
     /// have other uncommitted entries, and a copy of this volume counts the same terms.
-    async fn compare(
+    async fn compare_archive(
         &self,
         scanner: &BucketScanner,
         log: &LogTail,
@@ -278,12 +248,12 @@ impl ReplacedReplica {
             let Ok(archive) = read.opened else {
                 continue;
             };
-            let (name, term) = (archive.name, archive.uncommitted_term);
+            let name = archive.name;
+            let term = archive.uncommitted_term;
             let overlap = name.first.max(log.indexes.start)..log.indexes.end.min(name.last + 1);
-            let (wal, range) = (self.wal.clone(), overlap.clone());
-            let threads = self.chunks.threads;
-            let comparing = threads.spawn_blocking(move || shared_end(&wal, &archive, range));
-            let shared = overlap.start..comparing.await.map_err(io::Error::other)??;
+            let range = overlap.clone();
+            let comparing = self.with_log(move |wal, _| shared_end(wal, &archive, range));
+            let shared = overlap.start..comparing.await?;
             if term.is_none() {
                 archived.is_forked |= shared.end < overlap.end.min(log.committed_end);
                 archived.committed.push(shared.clone());
@@ -338,30 +308,22 @@ fn members(state: &State) -> Members {
 
 /// Applies the whole log to `view`. This call blocks.
 fn read_tail(wal: &Wal, view: &View, level_max: u32) -> io::Result<LogTail> {
-    let log = wal.log_state();
-    let next_index = || view.read(|state, _| state.next_index());
-    let mut committed_end = next_index().max(log.committed.map_or(0, |it| it.index + 1));
-    while log.last.is_some_and(|it| it.index >= next_index()) {
-        for LogEntry { id, payload } in read_entries(wal, next_index()..u64::MAX)? {
-            let entry = Entry::decode_up_to(&payload, level_max).map_err(io::Error::other)?;
-            view.apply(id, &entry);
-            // The commit mark lags, but a single replica commits whatever it has flushed.
-            if id.index == committed_end && view.read(|state, _| members(state).nodes.len()) == 1 {
-                committed_end += 1;
-            }
-        }
-    }
-    let state = view.image().state;
-    let epoch_start = state.epoch_starts().last().map_or(0, |it| it.index);
+    let log = survivor::replay(wal, view, level_max)?;
+    let epoch_start = log.whole.epoch_starts().last().map_or(0, |it| it.index);
     let start = view.snapshot().map_or(0, |it| it.index + 1);
-    let indexes = start.max(epoch_start)..state.next_index();
-    let appends = archiver::appends_from(wal, view, indexes.start).map_err(io::Error::other)?;
+    let indexes = start.max(epoch_start)..log.whole.next_index();
+    // The commit mark lags, but a single replica commits whatever it has flushed.
+    let is_single = members(&log.known).nodes.len() == 1 && members(&log.whole).nodes.len() == 1;
     Ok(LogTail {
-        last_term: state.applied().map_or(0, |it| it.term),
-        committed_end: committed_end.min(indexes.end),
-        state,
+        committed_end: if is_single {
+            indexes.end
+        } else {
+            log.known.next_index()
+        },
+        last_term: log.last.term,
+        appends: archiver::appends_from(wal, view, indexes.start).map_err(io::Error::other)?,
         indexes,
-        appends,
+        state: log.whole,
     })
 }
 
@@ -381,16 +343,6 @@ fn shared_end(wal: &Wal, archive: &Archive, mut range: Range<u64>) -> io::Result
         }
     }
     Ok(range.start)
-}
-
-/// Returns at least the first entry of `range`.
-fn read_entries(wal: &Wal, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
-    let first = range.start;
-    let entries = wal.entries(range, Some(READ_BYTES_MAX))?;
-    if entries.first().is_none_or(|it| it.id.index != first) {
-        return Err(io::Error::other(format!("log index {first} is missing")));
-    }
-    Ok(entries)
 }
 
 /// Returns the first index from `start` on that none of the sorted `ranges` has.

@@ -63,8 +63,8 @@ impl History {
         self.line.contains(&epoch)
     }
 
-    /// Returns whether `epoch` is known to belong to another history. One of which the bucket has only
-    /// chunks may as well continue this one.
+    /// Returns whether `epoch` is known to belong to another history. If the bucket has only chunks
+    /// of an epoch, that epoch may as well continue this history.
     pub(super) fn is_foreign(&self, epoch: u64) -> bool {
         !self.includes(epoch) && self.owners.epochs().contains(&epoch)
     }

@@ -71,7 +71,8 @@ pub(super) async fn find(
         let all = log_listing::objects_in(chunks, directory, START..END).await;
         objects.extend(all.map_err(Error::Store)?.unauthentic);
     }
-    // A sibling has keys of its own, and is reported as an abandoned history.
+    // The objects of another history may have keys that this Writer lacks. They are not planted,
+    // and are reported as abandoned instead.
     objects.retain(|it| !listing.history.is_foreign(it.epoch));
     describe(chunks, listing, state, objects).await
 }

@@ -325,7 +325,8 @@ async fn start(
             }
         }
         let mut rest = replay.extend(scanner, listing, limit).await?;
-        // The mismatch that left a newer snapshot incomplete counts until a replay gets past it.
+        // The replay from a newer snapshot may have stopped at a mismatch. That is still reported,
+        // unless this replay has got past it.
         mismatch.take_if(|(it, _)| it.name.last < replay.state().next_index());
         mismatch = rest.mismatch.take().or(mismatch);
         if replay.is_complete() {

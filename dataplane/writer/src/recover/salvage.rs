@@ -215,7 +215,8 @@ pub(super) struct SalvageSearch<'a> {
     pub(super) epoch: u64,
     pub(super) id: StreamId,
     pub(super) from: Offset,
-    /// The State that the records continue. An object under a key that it has replaced is forged.
+    /// The State that the records continue. If it has replaced a key, a later object under that key
+    /// is forged.
     pub(super) base: Option<&'a State>,
     /// The records end with the last archive object before this log time.
     pub(super) until_ms: Option<u64>,

@@ -96,7 +96,7 @@ impl From<recover::Error> for Error {
 }
 
 /// A replica whose Raft node has stopped.
-pub(crate) struct Survivor {
+pub(crate) struct StoppedReplica {
     pub(crate) identity: WalIdentity,
     pub(crate) wal: Wal,
     /// The state of the newest checkpoint.
@@ -108,44 +108,62 @@ pub(crate) struct Survivor {
 }
 
 /// What a survivor's log holds.
-struct SurvivingLog {
+pub(super) struct SurvivingLog {
     /// The State after the last entry that is known to be committed.
-    known: State,
+    pub(super) known: State,
     /// The State after the whole log.
-    whole: State,
-    last: LogId,
+    pub(super) whole: State,
+    pub(super) last: LogId,
     /// The log index, stream id and base offset of each seal between the two.
     uncertain_seals: BTreeSet<(u64, u64, u64)>,
 }
 
-impl Survivor {
+impl StoppedReplica {
+    /// Returns the objects, with this many attempts for each request.
+    pub(super) fn retrying_chunks(&self, tries_max: u32) -> ChunkStore {
+        let store = RetryingStore::new(Arc::clone(&self.chunks.store), tries_max);
+        ChunkStore {
+            store: Arc::new(store),
+            ..self.chunks.clone()
+        }
+    }
+
+    pub(super) fn uploader(&self, chunks: &ChunkStore) -> ArchiveUploader {
+        ArchiveUploader::new(
+            self.wal.clone(),
+            Arc::clone(&self.view),
+            chunks.clone(),
+            Arc::clone(&self.entropy),
+            self.settings,
+        )
+    }
+
+    /// Runs blocking work on the log and the view.
+    pub(super) async fn with_log<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Wal, &View) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let wal = self.wal.clone();
+        let view = Arc::clone(&self.view);
+        let threads = self.chunks.threads;
+        let working = threads.spawn_blocking(move || work(&wal, &view));
+        working.await.map_err(io::Error::other)?
+    }
+
     /// Starts a new epoch, and returns its streams with what each may have lost. `set_step` receives
     /// a description of each step.
-    pub(crate) async fn run(
+    pub(crate) async fn survive(
         self,
         set_step: impl Fn(&str),
     ) -> Result<Vec<pb::RecoveredStream>, Error> {
-        let store = Arc::new(RetryingStore::new(
-            Arc::clone(&self.chunks.store),
-            TRIES_MAX,
-        ));
-        let chunks = ChunkStore {
-            store,
-            ..self.chunks.clone()
-        };
         let fencer = Fencer {
-            chunks,
+            chunks: self.retrying_chunks(TRIES_MAX),
             entropy: Arc::clone(&self.entropy),
             epoch_floor: self.view.read(|state, _| state.epoch()),
         };
-        let wal = self.wal.clone();
-        let view = Arc::clone(&self.view);
         let level_max = self.feature_level_max;
-        let replay = self
-            .chunks
-            .threads
-            .spawn_blocking(move || replay(&wal, &view, level_max));
-        let mut log = replay.await.map_err(io::Error::other)??;
+        let replaying = self.with_log(move |wal, view| replay(wal, view, level_max));
+        let mut log = replaying.await?;
         let is_complete = self
             .view
             .snapshot()
@@ -166,14 +184,9 @@ impl Survivor {
         set_step("fencing the other replicas; waiting 20 seconds for them to respond");
         let fence = fencer.fence_replicas(&owners, parent, place).await?;
         set_step("starting the new epoch");
-        let uploader = ArchiveUploader::new(
-            self.wal.clone(),
-            Arc::clone(&self.view),
-            fencer.chunks.clone(),
-            Arc::clone(&self.entropy),
-            self.settings,
-        );
-        // This precedes the comparison, so that no late upload counts without having passed it.
+        let uploader = self.uploader(&fencer.chunks);
+        // The old Writer may still upload. The end of the archive is found before the comparison,
+        // so that every object up to that end has been compared.
         let archive_end = uploader.first_missing().await;
         let archive_end = archive_end.map_err(recover::Error::Upload)?;
         self.check_objects(&fencer.chunks, &owners, &log).await?;
@@ -332,18 +345,17 @@ impl Survivor {
     /// Applies the entries before `archive_end` to `known`. Only committed entries are archived, and the
     /// log may not have recorded that yet.
     async fn advance(&self, mut known: State, archive_end: u64) -> io::Result<State> {
-        let wal = self.wal.clone();
         let level_max = self.feature_level_max;
-        let applying = self.chunks.threads.spawn_blocking(move || {
+        let applying = self.with_log(move |wal, _| {
             while known.next_index() < archive_end {
-                for entry in read_entries(&wal, known.next_index()..archive_end)? {
+                for entry in read_entries(wal, known.next_index()..archive_end)? {
                     let decoded = Entry::decode_up_to(&entry.payload, level_max);
                     known.apply(entry.id, &decoded.map_err(io::Error::other)?);
                 }
             }
             Ok(known)
         });
-        applying.await.map_err(io::Error::other)?
+        applying.await
     }
 
     /// Appends and commits the entries that start the epoch.
@@ -416,7 +428,7 @@ fn earlier_attempts(
 }
 
 /// Returns at least one entry from the start of `range`. This call blocks.
-fn read_entries(wal: &Wal, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
+pub(super) fn read_entries(wal: &Wal, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
     let first = range.start;
     let entries = wal.entries(range, Some(READ_BYTES_MAX))?;
     if entries.is_empty() {
@@ -426,7 +438,7 @@ fn read_entries(wal: &Wal, range: Range<u64>) -> io::Result<Vec<LogEntry>> {
 }
 
 /// Applies the whole log to `view`. This call blocks.
-fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
+pub(super) fn replay(wal: &Wal, view: &View, level_max: u32) -> io::Result<SurvivingLog> {
     let log = wal.log_state();
     let mut known = view.image().state;
     let mut uncertain_seals = BTreeSet::new();

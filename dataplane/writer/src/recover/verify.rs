@@ -262,7 +262,8 @@ impl Recovery {
         let keys: BTreeSet<_> = found.iter().map(|it| &it.key).collect();
         let describe =
             |it: &SkippedObject| Finding::of(&it.key, &format!("is ignored: {}", it.reason));
-        // The check of the window has taken them for damaged objects.
+        // The check of the window has already reported the planted objects as damaged. Those
+        // findings are replaced.
         result
             .findings
             .retain(|it| it.object.as_ref().is_none_or(|key| !keys.contains(key)));
@@ -412,7 +413,8 @@ impl Recovery {
                     let mut read = self
                         .verify_section(stream, chunks, (window, sample), permits)
                         .await?;
-                    // The window of a running Writer may have moved on.
+                    // If the archive object is gone too, a running Writer has moved its window past
+                    // these chunks, and they are not missing.
                     if !read.failed.is_empty() && store.get(&removal.archive, 1).await?.is_none() {
                         read.failed.clear();
                     }

@@ -18,7 +18,7 @@ use crate::objects::archive::ListedArchive;
 use crate::objects::archive::log_listing::{self, Directory};
 use crate::objects::store::ChunkStore;
 
-/// An object that a recovery to an earlier time would need.
+/// An object that an export of an earlier time would need.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum MissingLog {
     #[error(

@@ -13,13 +13,13 @@ use tokio::time::sleep;
 
 use crate::log::data_dir::DataDir;
 use crate::member::Member;
-use crate::recover::hand_in::{HandIn, ReplacedReplica};
-use crate::recover::survivor::Survivor;
+use crate::recover::survivor::StoppedReplica;
 use crate::recover::{
-    self, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource, SkippedObject,
+    self, HandIn, Options, Recovery, RecoveryProgress, RecoveryReport, RecoverySource,
+    SkippedObject,
 };
 use crate::replica::error::Error;
-use crate::replica::running::{self, MemberParts, RunningMember};
+use crate::replica::running::{self, MemberParts, OpenLog, RunningMember};
 
 /// The delay between recovery attempts while the object store is failing. Each attempt has already
 /// retried its calls for a minute.
@@ -96,13 +96,12 @@ pub(super) async fn run(
     }
 }
 
-async fn survive(
+async fn load(
     identity: WalIdentity,
     parts: &MemberParts,
-    status: &watch::Sender<pb::Recovery>,
-) -> Result<pb::Recovery, Error> {
+) -> Result<(StoppedReplica, OpenLog), Error> {
     let data = running::load(parts, identity).await?;
-    let survivor = Survivor {
+    let replica = StoppedReplica {
         identity,
         wal: data.log.wal.clone(),
         view: data.view,
@@ -111,9 +110,18 @@ async fn survive(
         settings: parts.config.chunks,
         feature_level_max: parts.config.feature_level_max,
     };
+    Ok((replica, data.log))
+}
+
+async fn survive(
+    identity: WalIdentity,
+    parts: &MemberParts,
+    status: &watch::Sender<pb::Recovery>,
+) -> Result<pb::Recovery, Error> {
+    let (replica, log) = load(identity, parts).await?;
     let set_step = |step: &str| status.send_modify(|recovery| step.clone_into(&mut recovery.step));
-    let outcome = Box::pin(survivor.run(set_step)).await;
-    data.log.close().await?;
+    let outcome = Box::pin(replica.survive(set_step)).await;
+    log.close().await?;
     Ok(outcome.map_or_else(
         |error| {
             let error = error_chain(&error);
@@ -129,19 +137,10 @@ async fn survive(
 
 /// Uploads what only this volume has. Its member must have stopped.
 pub(super) async fn hand_in(identity: WalIdentity, parts: &MemberParts) -> Result<HandIn, Error> {
-    let data = running::load(parts, identity).await?;
-    let replica = ReplacedReplica {
-        node_id: identity.node_id,
-        wal: data.log.wal.clone(),
-        view: data.view,
-        chunks: running::chunks(parts, identity, &data.log.wal)?,
-        entropy: Arc::clone(&parts.entropy),
-        settings: parts.config.chunks,
-        feature_level_max: parts.config.feature_level_max,
-    };
+    let (replica, log) = load(identity, parts).await?;
     let outcome = replica.hand_in().await;
     // The log was only read, so a failure here does not change the outcome.
-    drop(data.log.close().await);
+    drop(log.close().await);
     Ok(outcome)
 }
 

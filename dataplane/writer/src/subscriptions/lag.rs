@@ -325,11 +325,15 @@ impl<'a> SubscriptionLag<'a> {
         if visible.is_none() && shards().all(|it| self.last_position(stream, it).is_none()) {
             return None;
         }
-        let mut remaining_records = Some(0);
+        let is_pod_absent = self.vanished_pod().is_some();
+        // In Broadcast mode, the remembered position may be that of another Pod's database.
+        let needs_reports = self.reporters.is_none() && !self.pushers.is_empty();
+        let mut remaining_records = (!is_pod_absent).then_some(0);
         let mut totals = StreamTotals::CAUGHT_UP;
         for progress in shards().flat_map(|shard| self.progress(name, visible, shard)) {
             if !progress.is_standby {
-                let known = progress.next_offset.zip(progress.lag);
+                let is_own = !needs_reports || progress.source == PositionSource::Reported;
+                let known = progress.next_offset.zip(progress.lag).filter(|_| is_own);
                 let offset = known.map(|(next, lag)| next.saturating_sub(lag.records));
                 let remaining = offset.map(|offset| end.saturating_sub(offset));
                 remaining_records = max_if_known(remaining_records, remaining);
@@ -341,6 +345,10 @@ impl<'a> SubscriptionLag<'a> {
             (totals.is_halted, "halted"),
             (self.subscription.paused, "paused"),
             (totals.is_retrying, "retrying"),
+            (
+                is_pod_absent,
+                "a Pod has gone in the last 3 minutes, and may come back",
+            ),
             (self.pushers.is_empty(), "no pusher"),
         ];
         let cause = causes.into_iter().find(|(applies, _)| *applies);
@@ -452,8 +460,9 @@ impl<'a> SubscriptionLag<'a> {
         for progress in &mut all {
             progress.furthest_offset = furthest_offset;
         }
-        all.extend(self.vanished_pod().map(|name| Progress {
-            vanished_pod: Some(name),
+        let vanished = self.vanished_pod().filter(|pod| !pod.has_left);
+        all.extend(vanished.map(|pod| Progress {
+            vanished_pod: Some(pod.name.as_str()),
             outdated_because: Some("the Pod has vanished without detaching, and may be behind"),
             ..unknown
         }));
@@ -479,12 +488,12 @@ impl<'a> SubscriptionLag<'a> {
 
     /// Returns a Pod whose lag the other ones would otherwise hide. In an Exclusive subscription,
     /// they take over its streams.
-    fn vanished_pod(&self) -> Option<&'a str> {
+    fn vanished_pod(&self) -> Option<&'a VanishedPod> {
         let pod = self.snapshot.vanished.get(&self.subscription.name)?;
         let is_hidden = pod.is_outlived
             && self.subscription.mode() != DeliveryMode::Exclusive
             && pod.uid == uid(self.subscription);
-        is_hidden.then_some(pod.name.as_str())
+        is_hidden.then_some(pod)
     }
 
     /// Returns the number of parked records of a shard, and the time of the last one. Pods with

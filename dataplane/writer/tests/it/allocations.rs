@@ -314,7 +314,10 @@ fn no_call_allocates_much_more_than_its_charge() {
 fn valid_erasure_allocates_little_more_than_its_charge() {
     let mut fixture = Fixture::start();
     let end = fixture.runtime.block_on(async {
-        let granted = permissions(&[], &[], &[TENANT_A]);
+        let granted = pb::StreamPermissions {
+            erasers: vec![TENANT_A.into()],
+            ..Default::default()
+        };
         fixture.writer.put_permissions("a/e", granted).await;
         fixture.writer.append("a/e", &["x"]).await;
         fixture.writer.position("a/e", 1).await

@@ -273,7 +273,10 @@ async fn receipt_survives_a_restart_and_only_readers_see_its_count() {
     let mut writer = writer.wait_until_started(served).await.unwrap();
     let mut calls = tenants.tenant(TENANT_A).calls;
     for (readers, erased_records) in [(&[][..], None), (&[TENANT_A][..], Some(1))] {
-        let granted = permissions(&[], readers, &[TENANT_A]);
+        let granted = pb::StreamPermissions {
+            erasers: vec![TENANT_A.into()],
+            ..permissions(&[], readers, &[])
+        };
         writer.put_permissions("a", granted).await;
         let request = pb::ListErasuresRequest {
             stream: "a".into(),

@@ -753,7 +753,8 @@ async fn recovery_from_many_chunks_stores_pages() {
     writer.stop().await;
     let mut writer = recover(&mut machine, true).await;
     assert_eq!(pages(&machine.store).len(), 2);
-    wait_for_metric(&writer, "metadata_memory_bytes", 3_600.0).await;
+    // The stream, two pages, and the safe offset of the recovery.
+    wait_for_metric(&writer, "metadata_memory_bytes", 3_632.0).await;
     assert_eq!(writer.values("a", 0).await, records(0..count));
     writer.stop().await;
 }

@@ -703,6 +703,17 @@ pyramid.dev/v1 Stream:
             default: Retain
             enum: [Retain, Delete]
             type: string
+          erasers:
+            items:
+              properties:
+                namespace: {default: '', maxLength: 63, pattern: '^([a-z0-9]([a-z0-9-]*[a-z0-9])?)?$', type: string}
+                serviceAccount: {maxLength: 253, minLength: 1, pattern: '^([*]|[a-z0-9]([a-z0-9.-]*[a-z0-9])?)$', type: string}
+              required: [serviceAccount]
+              type: object
+            maxItems: 32
+            type: array
+            x-kubernetes-list-map-keys: [namespace, serviceAccount]
+            x-kubernetes-list-type: map
           managers:
             items:
               properties:

@@ -242,7 +242,7 @@ components:
     Record:
       type: object
       not:
-        required: [key, key_base64]
+        required: [key, key_encoded]
       if:
         required: [value]
       then:
@@ -255,7 +255,7 @@ components:
         time_ms: {type: integer, format: int64}
         next: {$ref: '#/components/schemas/Position'}
         key: {type: string}
-        key_base64: {type: string, contentEncoding: base64}
+        key_encoded: {type: string}
         value: {type: string}
         value_base64: {type: string, contentEncoding: base64}
         headers:
@@ -342,6 +342,12 @@ components:
           properties:
             cause: {type: string}
             position: {$ref: '#/components/schemas/Position'}
+        erased:
+          type: object
+          required: [base_offset, next_offset]
+          properties:
+            base_offset: {type: integer, format: int64}
+            next_offset: {type: integer, format: int64}
     Stored:
       type: object
       required: [position]

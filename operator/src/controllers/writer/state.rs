@@ -57,6 +57,8 @@ pub(crate) struct ObservedState {
     pub(crate) approval: Option<Approval>,
     /// The Pod that an annotation asks to make the leader.
     pub(crate) requested_leader: Option<String>,
+    /// Whether the last recovery was a planned move, whose approval accepts no loss.
+    pub(crate) has_moved_here: bool,
     /// Whether the time for a rollback has passed.
     pub(crate) is_feature_level_due: bool,
     /// The first child object found that has the expected name but a different owner.
@@ -310,13 +312,6 @@ impl Slot {
             .is_some_and(|it| it.is_terminating || it.is_replacement_approved)
     }
 
-    /// Returns whether the volume may have the only copy of records, which the user has not given up.
-    pub(crate) fn has_kept_records(&self) -> bool {
-        self.pod.as_ref().is_some_and(|pod| pod.has_kept_records)
-            && self.claim.is_some()
-            && !self.is_marked_for_replacement()
-    }
-
     pub(crate) fn is_pod_ready(&self) -> bool {
         self.pod.as_ref().is_some_and(|pod| pod.is_ready)
     }
@@ -376,6 +371,25 @@ impl ObservedState {
         slots
             .filter_map(|slot| Some((slot, slot.info.as_ref()?)))
             .filter(|(_, info)| !self.epoch.is_some_and(|own| are_siblings(own, info.epoch)))
+    }
+
+    /// Returns the volumes of a replaced Writer that may have the only copy of records, and that the
+    /// user has not given up. After a planned move, that includes those whose replica cannot report.
+    pub(crate) fn kept_slots(&self, leader: &Leader<'_>) -> Vec<&Slot> {
+        let is_kept = |slot: &&Slot| {
+            let is_reported = slot.pod.as_ref().is_some_and(|pod| pod.has_kept_records);
+            let is_unknown = self.has_moved_here
+                && slot.ordinal < self.replicas
+                && matches!(
+                    slot.failure(),
+                    Some(PodFailure::Stranded | PodFailure::Damaged)
+                );
+            (is_reported || is_unknown)
+                && self.is_stamped(slot)
+                && leader.member_in(slot).is_none()
+                && !slot.is_marked_for_replacement()
+        };
+        self.slots.iter().filter(is_kept).collect()
     }
 
     /// Returns whether appends are stopped, and the drain token is still to come.

@@ -25,7 +25,7 @@ impl Delivery {
         if self.halt().is_none_or(|it| it.reason != halt.reason) {
             // The shards of a stream halt together, except on a record.
             let is_shared =
-                self.has_siblings() && !matches!(halt.reason, HaltReason::Rejected { .. });
+                self.is_sharded() && !matches!(halt.reason, HaltReason::Rejected { .. });
             self.effects.push(Effect::Halted { is_shared });
         }
         self.failures.push = None;
@@ -130,8 +130,8 @@ impl Delivery {
         }
     }
 
-    /// Ends a wait for the archive. Only that for a parked copy is remembered, because the other steps
-    /// start again with a new view of the stream.
+    /// Ends a wait for the archive. The result is remembered only if the wait was for a parked
+    /// copy, because the other steps start again with a new view of the stream.
     pub(super) fn handle_archived(
         &mut self,
         goal: &ArchiveGoal,
@@ -230,7 +230,8 @@ impl Delivery {
             let error = "the Writer was recovered, querying the position again";
             return Some(self.back_off(error.to_owned(), inputs));
         }
-        // If the leader has this epoch, the refusal was from a Writer that it has replaced.
+        // The read was refused because of an unknown epoch. If the leader has that epoch, the
+        // refusal came from a replaced Writer, and is no reason to halt.
         let unknown_epoch = HaltReason::EpochChanged { stored, safe: None };
         let halt = halt.filter(|it| *it != unknown_epoch || stored.epoch != stream.epoch);
         match halt.or(check_against_leader(stored, stream)) {
@@ -239,12 +240,12 @@ impl Delivery {
         }
     }
 
-    /// Halts because of a position that the stream lacks. A shard first finds the siblings that the
-    /// same move would cover.
+    /// Halts because of a position that the stream lacks. A shard first finds the other shards that
+    /// the same move would cover.
     pub(super) fn halt_in(&mut self, stream: StreamView, mut halt: Halt) -> Option<Action> {
         self.release_buffer();
         halt.context.stream = Some(stream);
-        if self.has_siblings() {
+        if self.is_sharded() {
             Some(Action::Survey(halt, stream))
         } else {
             self.handle_survey(halt, &[])
@@ -270,12 +271,13 @@ impl Delivery {
             return Action::Resolve;
         };
         match reason {
-            // Retention must be free to remove the records of other shards before this one.
+            // The shard has only records of other shards before the rejected one. It stores a
+            // position after them, so that retention may remove them.
             HaltReason::Rejected { offset, .. } if stored.offset < offset => {
                 self.store(Position { offset, ..stored })
             }
             HaltReason::Rejected { .. } => Action::IDLE,
-            HaltReason::SiblingPastLoss { .. } | HaltReason::Shards(_) => {
+            HaltReason::OtherShardPastLoss { .. } | HaltReason::Shards(_) => {
                 Action::Fetch(Purpose::Gate)
             }
             // The objects may have been restored, or the loss may reach further than was known.
@@ -298,7 +300,8 @@ impl Delivery {
         };
         let reason = match verdict {
             RefusalAction::Halt(reason) => reason,
-            // A replaced Writer may still have the lost records, whose effects may be undone by now.
+            // The probe may have reached a replaced Writer, which still has the lost records. The
+            // application may have undone their effects by now, so the halt stays.
             _ if matches!(known, HaltReason::EpochChanged { safe: Some(_), .. }) => known,
             RefusalAction::QueryLeader | RefusalAction::Retry => {
                 self.end_halt(inputs);
@@ -358,7 +361,7 @@ impl Delivery {
             && !matches!(halt.reason, HaltReason::Rejected { .. })
         {
             self.end_halt(inputs);
-            self.effects.push(Effect::ForgetSiblings);
+            self.effects.push(Effect::ForgetOtherShards);
             self.effects.push(Effect::Moved { from, to });
         }
     }

@@ -25,7 +25,7 @@ impl Delivery {
     pub(super) fn locate(&mut self) -> Action {
         self.phase = Phase::Locating;
         self.report_asking();
-        if self.has_siblings() && !self.settings.archived_only {
+        if self.is_sharded() && !self.settings.archived_only {
             Action::Resolve
         } else {
             Action::Fetch(Purpose::FirstPush)
@@ -37,7 +37,7 @@ impl Delivery {
         let start = self.settings.start_in(stream);
         match self.await_archive(stream, start.offset) {
             Some(wait) => wait,
-            None if self.has_siblings() => Action::Resolve,
+            None if self.is_sharded() => Action::Resolve,
             None => self.store(start),
         }
     }
@@ -84,8 +84,8 @@ impl Delivery {
         }
     }
 
-    /// Halts because of the application's shards. A fault that a raise can cause for a moment must be
-    /// found twice.
+    /// Halts because of the application's shards. While their number is being raised, some faults
+    /// appear for a moment, so those must be found twice.
     pub(super) fn halt_on_shards(&mut self, halt: Halt) -> Option<Action> {
         let is_fault = |fault| halt.reason == HaltReason::Shards(fault);
         let wait = if matches!(halt.reason, HaltReason::Shards(ShardFault::TooFew(_))) {
@@ -108,7 +108,7 @@ impl Delivery {
     /// also checks the split marker of the whole stream.
     pub(super) fn check_position(&mut self) -> Action {
         self.report_asking();
-        let is_first = self.has_siblings() && self.key.cursor.shard.index() == 0;
+        let is_first = self.is_sharded() && self.key.cursor.shard.index() == 0;
         let checks_marker = is_first && self.needs_check == Some(CheckCause::Periodic);
         match self.stored() {
             None => Action::Resolve,
@@ -132,7 +132,7 @@ impl Delivery {
     /// Pushes `stored` again. That also introduces a new epoch, once a read has confirmed it at this
     /// offset. Shards leave that to the gate.
     fn confirm(&self, stored: Position) -> Action {
-        let buffer = self.buffer().filter(|_| !self.has_siblings());
+        let buffer = self.buffer().filter(|_| !self.is_sharded());
         self.store(buffer.map_or(stored, ReadBuffer::position))
     }
 
@@ -145,7 +145,7 @@ impl Delivery {
     pub(super) fn forget_position(&mut self) {
         self.phase = Phase::Locating;
         self.progress.accepted = None;
-        self.effects.push(Effect::ForgetSiblings);
+        self.effects.push(Effect::ForgetOtherShards);
     }
 
     /// Continues at a position that the application has reported.
@@ -153,7 +153,8 @@ impl Delivery {
         let has_moved = self.stored() != Some(position);
         self.has_deferred_halt &= !has_moved;
         match &mut self.phase {
-            // The buffer may be in a later epoch than a position that has not moved.
+            // The read may have entered a new epoch while the position has stayed. The buffer must
+            // then stay as it is.
             _ if !has_moved => {}
             Phase::Standby | Phase::Locating => self.phase = Phase::at(Some(position), inputs.now),
             Phase::Halted { stored, .. } => *stored = Some(position),
@@ -183,7 +184,7 @@ impl Delivery {
     /// Handles a position that the application reported without accepting records.
     pub(super) fn track_omissions(&mut self, position: Position) {
         let mut reported = self.settings.parked;
-        if let Some(run) = reported.as_mut().filter(|_| self.has_siblings()) {
+        if let Some(run) = reported.as_mut().filter(|_| self.is_sharded()) {
             // A shard reports a later position than the one that it has stored.
             run.up_to.offset = run.up_to.offset.min(position.offset);
         }
@@ -201,7 +202,7 @@ impl Delivery {
 
     /// Returns whether the shard must pass the epoch gate before it pushes what it has read.
     pub(super) fn is_at_gate(&self, stored: Position, inputs: &Inputs<'_>) -> bool {
-        let Some(buffer) = self.buffer().filter(|_| self.has_siblings()) else {
+        let Some(buffer) = self.buffer().filter(|_| self.is_sharded()) else {
             return false;
         };
         let scanned = buffer.scanned();
@@ -220,7 +221,8 @@ impl Delivery {
     ) -> Option<Action> {
         let read_epoch = self.buffer().map_or(stream.epoch, |it| it.scanned().epoch);
         if (stream.stream_id, stream.epoch) == (self.stored()?.stream_id, read_epoch) {
-            // The gate changes only the epochs of the positions.
+            // The gate moves the positions to the new epoch, but not to later offsets. So only the
+            // start of that epoch must be archived.
             let wait = self.await_archive(stream, Offset::START);
             return wait.or(Some(Action::PassGate(stream)));
         }
@@ -251,7 +253,7 @@ impl Delivery {
                     if past.epoch == stored.epoch && safe.is_none_or(|safe| stored.offset > safe) {
                         Halt::new(HaltReason::EpochChanged { stored, safe })
                     } else {
-                        Halt::reviewed(HaltReason::SiblingPastLoss { past, safe })
+                        Halt::reviewed(HaltReason::OtherShardPastLoss { past, safe })
                     };
                 return self.halt_in(stream, halt);
             }

@@ -50,8 +50,9 @@ impl Delivery {
         };
         match (self.next_store(), buffer.error(), buffer.first()) {
             (Some((next, due)), ..) if due <= inputs.now => self.store(next),
-            // The error applies to a later position, which the application may never reach in this
-            // epoch. A read from its own position gives the relevant result.
+            // The read has passed erased records, or those of other shards, before it failed. Its
+            // error is thus about a later position than the stored one. Only a read from the stored
+            // position shows whether the application is affected.
             (_, Some(_), _) if buffer.scanned().offset > stored.offset => self.read_from(stored),
             (_, Some(error), _) => self.handle_read_error(stored, error.clone(), inputs),
             (_, None, Some(first)) => {
@@ -90,7 +91,8 @@ impl Delivery {
         self.progress.stream_next = end.unwrap_or(self.progress.stream_next);
         self.report_caught_up(stored, inputs);
         if is_at_end {
-            // If nothing is left to push, a recovery has lost the records that failed.
+            // A push has failed, but the stream now has nothing to push. A recovery has then lost
+            // those records, and the failure is over.
             if store_at.is_none() {
                 self.failures.push = None;
                 self.claims.record_end_of_stream();
@@ -252,8 +254,9 @@ impl Delivery {
         }
     }
 
-    /// Returns the position after erased records and those of other shards, and when to store it. A
-    /// push of records would store it, so there is one only if the shard has none or fails on them.
+    /// Returns the position after erased records and those of other shards, and when to store it.
+    /// The next push of records would store it anyway, so this returns `None` unless the shard has
+    /// no records to push, or fails on them.
     fn next_store(&self) -> Option<(Position, Instant)> {
         let Phase::Delivering {
             stored,
@@ -266,7 +269,7 @@ impl Delivery {
         };
         // A whole stream has no gate. If it enters an epoch at a gap, it does so at once, because the
         // end of the gap can be neither reported nor stored in the old epoch.
-        let enters_epoch = !self.has_siblings() && buffer.position().epoch != stored.epoch;
+        let enters_epoch = !self.is_sharded() && buffer.position().epoch != stored.epoch;
         if !enters_epoch && !buffer.is_empty() && self.failures.push.is_none() {
             return None;
         }
@@ -280,7 +283,8 @@ impl Delivery {
             None if buffer.is_empty() && !enters_epoch => {
                 Some((next, moved_at + PASSED_STORE_INTERVAL))
             }
-            // The records that were passed may be lost.
+            // A recovery may have lost the records that the read has passed, so the position after
+            // them must not be stored.
             Some(read::Error::Refused(refusal))
                 if matches!(
                     refusal.reason(),

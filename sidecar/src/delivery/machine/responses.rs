@@ -149,7 +149,8 @@ impl Delivery {
         if actual != pushed.base {
             return self.handle_mismatch(pushed, None, actual, inputs);
         }
-        // The first time, the commit may only be late. The next push waits for it.
+        // The application has not stored what it has claimed. The first time, its commit may only
+        // be late, and the next push waits for it.
         let is_repeated = self.claims.record_regression(claim.position, actual);
         is_repeated.then(|| self.retry_smaller(pushed, RetryCause::NotStored, NOT_STORED, inputs))
     }
@@ -207,7 +208,7 @@ impl Delivery {
         if let Some(count) = actual.and_then(ShardCount::of_split_marker) {
             self.forget_position();
             let halt = Halt::new(HaltReason::Shards(ShardFault::TooFew(count)));
-            let wait = (!self.has_siblings()).then(|| self.halt_on_shards(halt));
+            let wait = (!self.is_sharded()).then(|| self.halt_on_shards(halt));
             return wait
                 .flatten()
                 .or_else(|| self.wait_after_correction(inputs));
@@ -215,7 +216,7 @@ impl Delivery {
         self.record_mismatch(pushed, actual);
         // After a restore, the split markers may no longer lead to a shard's position.
         let is_usable = |actual: &Position| {
-            !self.has_siblings() || base.is_some_and(|base| has_advanced(base, *actual))
+            !self.is_sharded() || base.is_some_and(|base| has_advanced(base, *actual))
         };
         match actual.filter(is_usable) {
             Some(position) => {
@@ -388,8 +389,8 @@ impl Delivery {
             let has_seen_records = match cause {
                 RetryCause::Push(PushFailure::Failed | PushFailure::Timeout)
                 | RetryCause::NotStored => true,
-                // Any outage can break one push. Before the second, the application has responded
-                // to a position check.
+                // One broken connection may be any outage. Two at the same record blame that
+                // record, because the application has responded to a position check in between.
                 RetryCause::Push(PushFailure::Unreachable) => {
                     self.failures.disconnected_at == [Some(pushed.first()); 2]
                 }
@@ -412,7 +413,7 @@ impl Delivery {
             Some("the application is unreachable")
         } else {
             // Shards that fail in the same way differ only in their offsets.
-            self.has_siblings().then_some(error)
+            self.is_sharded().then_some(error)
         };
         self.report_error(described, fault);
     }

@@ -22,11 +22,17 @@ pub(super) fn from_headers(headers: &HeaderMap) -> Result<Bytes, Problem> {
 
 /// Returns the parameter `key`. Serde would replace the bytes that are not UTF-8.
 pub(super) fn from_query(uri: &Uri) -> Result<Option<Bytes>, Problem> {
-    let query = uri.query().unwrap_or_default().replace('+', " ");
+    let query = uri.query().unwrap_or_default();
     let pairs = query
         .split('&')
         .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let keys = pairs.filter(|(name, _)| percent_decode_str(name).eq("key".bytes()));
+    if keys.clone().any(|(_, value)| value.contains('+')) {
+        return Err(Problem::invalid(
+            "the parameter key has a +, which could name two keys; write a plus as %2B, and a \
+             space as %20",
+        ));
+    }
     parse("the parameter key", keys.map(|(_, value)| value.as_bytes()))
 }
 
@@ -81,7 +87,7 @@ mod tests {
         let key = |query: &str| from_query(&format!("/?{query}").parse().unwrap()).ok();
         assert_eq!(key("last=0"), Some(None));
         let cases: [(&str, &[u8]); 4] = [
-            ("last=0&key=a+%2B=%ff", b"a +=\xff"),
+            ("last=0&key=a%20%2B=%ff", b"a +=\xff"),
             ("k%65y=a", b"a"),
             ("key=", b""),
             ("key", b""),
@@ -93,6 +99,8 @@ mod tests {
                 "{query}"
             );
         }
-        assert_eq!([key("key=a&key=b"), key("key=%")], [None, None]);
+        for query in ["key=a&key=b", "key=%", "key=a+b"] {
+            assert_eq!(key(query), None, "{query}");
+        }
     }
 }

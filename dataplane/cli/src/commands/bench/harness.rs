@@ -493,13 +493,6 @@ fn round_to_thousandths(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }
 
-/// The result of a benchmark in both output formats.
-pub(super) struct BenchResult {
-    pub(super) text: String,
-    /// Scripts depend on the field names, so they must stay stable.
-    pub(super) json: Value,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

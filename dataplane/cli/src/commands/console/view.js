@@ -192,7 +192,7 @@ export const preview = (record, length) => protobuf(record, length) ?? start(rec
 
 /** Spells a record's key as `key::format` does, for flags and the search. Returns nothing if it has none. */
 export const keyText = ({ key, key_encoded }) =>
-  key_encoded ?? key?.replace(/[%+&#]|[^!-~\p{Alphabetic}\p{N}]/gu, (it) => encodeURIComponent(it));
+  key_encoded ?? key?.replace(/[%+&#\\]|[^!-~\p{Alphabetic}\p{N}]/gu, (it) => encodeURIComponent(it));
 
 function hexDump(data) {
   const line = (_, index) => {

@@ -49,7 +49,8 @@ Examples:
   pyramid stream erase orders --offset 17 --offset 20..30 --reason 'incident 88' --yes
 
 The command counts the records, and fails if no key has any. It then waits until all subscriptions
-have reached the end of the streams, so that none misses a deletion event. It is safe to repeat.
+have reached the end of the streams, so that none misses a deletion event. It cannot check a
+Pod with its own database that has been away for more than 3 minutes. It is safe to repeat.
 
 An erasure cannot be undone. The records lose their values, keys and headers, and keep their offsets
 and times. They are unreadable at once, and `pyramid stream erasures` shows when their bytes are
@@ -92,7 +93,8 @@ pub(super) struct Args {
         value_parser = duration::within(Duration::ZERO..=TIMEOUT_MAX))]
     timeout: Duration,
 
-    /// Erase at once, even if subscriptions are behind. They never get the erased records.
+    /// Erase at once, even if subscriptions are behind. They may miss the erased records, or may
+    /// still get, park or relay them, so repeat the command a minute later.
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
 
@@ -114,10 +116,14 @@ pub(super) async fn run(
     if !args.yes {
         ask(&targets, &keys).await?;
     }
+    let has_ranges = targets.iter().any(|it| !it.ranges.is_empty());
     let mut later = Vec::new();
     for target in &targets {
         let found = target.later_records(&mut keys.clone()).await;
-        later.push(found.context(NOTHING_ERASED)?.1);
+        let (offsets, count) = found.context(NOTHING_ERASED)?;
+        // A copy of a record that is selected by its offset cannot be recognized.
+        let may_have_copies = has_ranges && offsets.end > target.first_end();
+        later.push(count.filter(|_| !may_have_copies));
     }
     for (target, later_records) in targets.iter().zip(later) {
         let name = &target.name;
@@ -162,8 +168,8 @@ async fn prepare(args: &Args, backend: BackendArgs) -> anyhow::Result<(Vec<Targe
         }
     }
     assign_ranges(&mut targets, ranges).await?;
-    for unselected in targets.extract_if(.., |it| keys.is_empty() && it.ranges.is_empty()) {
-        warn_of_no_match(&unselected);
+    for target in &mut targets {
+        target.matches = (keys.is_empty() && target.ranges.is_empty()).then_some(0);
     }
     let mut earlier = BTreeSet::new();
     let mut repeated = BTreeSet::new();
@@ -184,7 +190,8 @@ async fn prepare(args: &Args, backend: BackendArgs) -> anyhow::Result<(Vec<Targe
     if args.no_wait {
         for line in lagging_subscriptions(&targets).await? {
             print_notice(&format!(
-                "warning: {line}, and will miss the erased records"
+                "warning: {line}; it may miss the erased records, or may still get, park or relay \
+                 them, so repeat this command in a minute"
             ));
         }
     } else {
@@ -192,14 +199,10 @@ async fn prepare(args: &Args, backend: BackendArgs) -> anyhow::Result<(Vec<Targe
     }
     for target in targets.iter().filter(|it| it.ranges.is_empty()) {
         if target.matches == Some(0) && !repeated.contains(&target.name) {
-            warn_of_no_match(target);
+            print_notice(&format!("warning: no record of {} matches", target.name));
         }
     }
     Ok((targets, keys))
-}
-
-fn warn_of_no_match(target: &Target) {
-    print_notice(&format!("warning: no record of {} matches", target.name));
 }
 
 fn read_selectors(args: &Args) -> anyhow::Result<(KeyCounts, Vec<RangeArg>)> {
@@ -277,10 +280,15 @@ fn check_matches(
     // An offset is known to exist, even if its record is erased or trimmed.
     let is_found = |it: &Target| it.matches != Some(0) || !it.ranges.is_empty();
     let names: Vec<_> = targets.iter().map(|it| it.name.as_str()).collect();
+    let abandoned = if targets.iter().any(Target::was_recovered) {
+        ", or abandoned by a recovery; see `pyramid verify --after-recovery`"
+    } else {
+        ""
+    };
     ensure!(
         targets.iter().any(is_found) || !earlier.is_empty(),
         "no record of {} matches; check the keys and the streams, or pass --no-count if the records \
-         may be trimmed",
+         may be trimmed{abandoned}",
         names.join(", ")
     );
     Ok(())
@@ -373,9 +381,10 @@ fn warn_of_later_records(stream: &StreamName, count: Option<u64>) {
     let records = match count {
         Some(0) => return,
         Some(count) => format!("{} with these keys", pluralize(count, "more record")),
-        None => "more records, which may have these keys,".to_owned(),
+        None => "more records, which may match or be copies,".to_owned(),
     };
     print_notice(&format!(
-        "warning: {stream} got {records} while the command ran; they are not erased, so repeat it"
+        "warning: {stream} got {records} while the command ran; they are not erased, so repeat \
+         it, and any search before it"
     ));
 }

@@ -142,7 +142,8 @@ pub(crate) async fn find_halts(
     let listed = client.list(true, STREAM_ROWS_MAX).await?;
     let rows_of = |it: &Subscription| (it.summary.name.full_name(), rows(it, None));
     let listed: BTreeMap<_, _> = listed.iter().map(rows_of).collect();
-    let (mut halted, mut unknown) = (Vec::new(), Vec::new());
+    let mut halted = Vec::new();
+    let mut unknown = Vec::new();
     for name in names {
         match listed.get(name) {
             Some(rows) if rows.is_empty() => {}

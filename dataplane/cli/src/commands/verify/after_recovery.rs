@@ -144,7 +144,11 @@ async fn consumers(backend: BackendArgs, names: &[String]) -> Step {
 fn producers(ended: &[(String, String)]) -> Step {
     let subject = "producers";
     if ended.is_empty() {
-        return Step::done(subject, "no named producer is left to start again");
+        return Step::done(
+            subject,
+            "no known producer is left to start again; the Writer knows none that first started after \
+             the end of the recovery",
+        );
     }
     let count = pluralize(ended.len() as u64, "named producer");
     let next = "start them, so that they resend what was lost; remove one that is finished with \
@@ -162,7 +166,8 @@ fn old_writer(writer: &ReplacedWriter) -> Step {
         return Step::done(subject, message);
     }
     if writer.is_discarded {
-        let message = format!("epoch {epoch} is discarded, with what only its volumes have");
+        let message =
+            format!("epoch {epoch} is discarded, which gives up what only its volumes have");
         return Step::done(subject, message);
     }
     let replicas = match writer.voter_count {
@@ -183,9 +188,7 @@ fn abandoned(epochs: &[AbandonedEpoch], writers: &[ReplacedWriter]) -> Step {
     let subject = "abandoned_records";
     let mut kept = epochs.to_vec();
     kept.retain(|it| !it.is_discarded);
-    let may_grow = writers
-        .iter()
-        .any(|it| !it.is_discarded && !it.has_handed_in());
+    let may_grow = writers.iter().any(ReplacedWriter::is_pending);
     if !kept.is_empty() {
         let next = if may_grow {
             "export what you need, and wait for the old Writer before you discard its epoch"

@@ -274,7 +274,8 @@ async fn prune_other_epochs(
              shows which are abandoned, and how to export or discard them"
         );
     }
-    // The owner file of a discarded sibling would make every recovery ask which history to follow.
+    // If a discarded epoch is from another history, its owner file would make every recovery ask
+    // which history to follow.
     let files = owner_file::list(&*chunks.store, &chunks.names).await;
     let is_discarded = |epoch: &u64| state.is_discarded(*epoch) && !state.descends_from(*epoch);
     if files.is_ok_and(|epochs| epochs.iter().any(is_discarded))

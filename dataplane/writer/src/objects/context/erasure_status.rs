@@ -64,8 +64,8 @@ impl fmt::Display for ErasureStatus {
             Self::Spared(key) => write!(
                 f,
                 "the chunk {} may have erased records, but it is damaged or its replacement is \
-                 lost; restore the intact object, or move this one out of the bucket, since it may be \
-                 the only copy of its other records",
+                 lost; restore the intact object, or move this one away, since it may be the only \
+                 copy of its other records",
                 file_name(key)
             ),
             Self::Refused(key) => write!(

@@ -149,10 +149,11 @@ impl Eraser {
         } = &*self.uploader;
         let id = stream.id;
         let key = store.names.chunk_of(id, source);
-        let origin = ErasureOrigin {
-            epoch: self.uploader.handle.view.read(|state, _| state.epoch()),
-            index: erasures.receipts().map(|it| it.id).max().unwrap_or(0),
-        };
+        let epoch = self.uploader.handle.view.read(|state, _| state.epoch());
+        // The id of an adopted request is no index of this epoch, which has had it from its start.
+        let newest = erasures.newest().filter(|it| it.epoch == epoch);
+        let index = newest.map_or(0, |it| it.id);
+        let origin = ErasureOrigin { epoch, index };
         let permit = memory
             .acquire(ChunkContent::of(slice::from_ref(source)))
             .await;

@@ -232,7 +232,8 @@ impl ClaimState {
         let holder = file.holder;
         let is_known = match own {
             Some(own) => found == own.current || own.before == Some(found),
-            // The cluster was bootstrapped before, but nothing else was stored.
+            // This log has no incarnation yet, so the file is from an earlier bootstrap. It may be
+            // replaced only if there are no objects.
             None => !has_objects,
         };
         if !is_known {

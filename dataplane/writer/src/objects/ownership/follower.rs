@@ -103,7 +103,8 @@ impl BucketParts {
 
     /// Reads the file and updates this replica's faults. Returns whether it is as expected.
     async fn check_as_follower(&self, check: &mut FollowerCheck) -> bool {
-        // What was expected before the read cannot be newer than the file.
+        // The leader may write a new incarnation at any time. The expectation is taken before the
+        // read, so that it cannot be newer than the file.
         let Some(expected) = self.expected() else {
             return false;
         };
@@ -142,11 +143,13 @@ impl BucketParts {
         match file.zip(owner) {
             Some((_, FileOwner::Own)) => self.consensus.update_report(|it| it.store_checks += 1),
             Some((_, FileOwner::Recovery(epoch))) => self.fence(StopReason::Recovered { epoch }),
-            // The log itself says that it is a copy, and its last replica never gets a leader.
+            // This log was refused as a copy. Its last replica never gets a leader, so it must
+            // fence itself without one.
             Some((_, FileOwner::Other)) if generation(expected.1.current) == REFUSED_GENERATION => {
                 self.fence(StopReason::OtherWriter { key });
             }
-            // Without a leader, the incarnation may be that of one which this replica has missed.
+            // An unknown incarnation may be from a leader that this replica has missed. It counts
+            // as a conflict only while a leader reports which one to expect.
             Some((file, FileOwner::Other)) if self.consensus.leader_report().is_some() => {
                 check
                     .unknown

@@ -31,7 +31,7 @@ impl Ownership {
         let (mut predecessors, tags) = confirmed
             .map(|it| (it.predecessors, it.tags))
             .unwrap_or_default();
-        // If the file was lost, only State knows them.
+        // If the file was lost, only State still knows the predecessors.
         view.read(|state, _| predecessors.extend(state.lineage()));
         predecessors.remove(&epoch);
         let mut file = OwnerFile {

@@ -189,7 +189,8 @@ impl Ownership {
             return Ok(());
         }
         match with_timeout(FILE_TIMEOUT, self.find_lacking_object()).await {
-            // After a concurrent claim, the object may be this leader's own.
+            // If a claim has completed during the search, this leader may have uploaded the object
+            // itself.
             Ok(Ok(Some(why))) if !self.parts.is_verified() => return self.stop(why).await,
             Ok(Ok(_)) => is_done.store(true, Ordering::Relaxed),
             Ok(Err(error @ Error::Fenced(_))) => return Err(error),
@@ -201,7 +202,8 @@ impl Ownership {
     /// Compares the volume with the snapshots and the archive. Runs once per claim.
     pub(super) async fn compare_with_objects(&self) -> Result<(), Error> {
         self.check_for_rollback().await?;
-        // After the first upload, objects may be newer than the log was at this startup.
+        // From now on this leader uploads objects, which are newer than its log was at startup.
+        // Later comparisons must not take them for a rollback.
         self.parts
             .findings
             .has_moved_on

@@ -16,7 +16,7 @@ use pyramid_runtime::text::truncate;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::reports::{BrokenCall, Departures, PodKey, Pusher, VANISHED_PODS_MAX, VanishedPod};
+use super::reports::{Departures, EndedCall, PodKey, Pusher, VANISHED_PODS_MAX, VanishedPod};
 use crate::memory::MemoryReservation;
 use crate::subscriptions::leases::{Candidate, Grant, LEASE_DURATION, LeaseTable, Move};
 
@@ -271,15 +271,18 @@ impl Group {
         }
         self.departures
             .add_positions(&call.pusher, &self.declared, now);
+        // A Broadcast Pod may have its own database, and a restart looks like a scale-down.
+        let may_have_database = !is_exclusive(&self.declared) && !call.pusher.reports.is_empty();
         // A Pod without a name could not be recognised when it comes back.
-        if !(has_left || is_attached || call.pusher.hello.pod.is_empty()) {
-            let broken = BrokenCall {
+        if (!has_left || may_have_database) && !is_attached && !call.pusher.hello.pod.is_empty() {
+            let ended = EndedCall {
+                has_left,
                 id,
                 uid: call.pusher.uid,
                 at: now,
                 next_id: self.calls.is_empty().then_some(self.next_id),
             };
-            self.departures.add_vanished(call.pod, broken);
+            self.departures.add_vanished(call.pod, ended);
         }
     }
 

@@ -53,7 +53,7 @@ impl Pusher {
     }
 }
 
-/// A Pod whose call ended without a detach. Its application may be running, and behind.
+/// A Pod that is gone and may come back. Its application may be behind.
 #[derive(Clone, Debug)]
 pub(crate) struct VanishedPod {
     pub(crate) name: String,
@@ -61,6 +61,8 @@ pub(crate) struct VanishedPod {
     pub(crate) uid: String,
     /// Whether another Pod has been attached since, whose position may have replaced this one's.
     pub(crate) is_outlived: bool,
+    /// Whether it has detached. That may be a scale-down, so only an erasure waits for it.
+    pub(crate) has_left: bool,
 }
 
 /// For each cursor of a subscription, the furthest position of a pusher that is gone, and when it
@@ -96,8 +98,9 @@ impl FinalReports {
     }
 }
 
-/// A call that ended without a detach.
-pub(super) struct BrokenCall {
+/// The last call of a [`VanishedPod`].
+pub(super) struct EndedCall {
+    pub(super) has_left: bool,
     pub(super) id: u64,
     pub(super) uid: String,
     pub(super) at: Instant,
@@ -112,8 +115,8 @@ pub(super) struct Departures {
     /// The final reports, until their positions are in the log.
     pub(super) final_reports: Option<Arc<FinalReports>>,
     pub(super) positions: Arc<DepartedPositions>,
-    /// The Pods that have neither detached nor come back.
-    pub(super) vanished: BTreeMap<PodKey, BrokenCall>,
+    /// The Pods that have not come back. Those that detached count only in Broadcast mode.
+    pub(super) vanished: BTreeMap<PodKey, EndedCall>,
 }
 
 impl Departures {
@@ -139,22 +142,24 @@ impl Departures {
         }
     }
 
-    pub(super) fn add_vanished(&mut self, pod: PodKey, call: BrokenCall) {
+    pub(super) fn add_vanished(&mut self, pod: PodKey, call: EndedCall) {
         if self.vanished.len() >= VANISHED_PODS_MAX {
             self.vanished.pop_first();
         }
         self.vanished.insert(pod, call);
     }
 
-    /// Returns the Pod that has vanished last, preferably an outlived one.
+    /// Returns the Pod that has vanished last, preferably an outlived one that has not detached.
     pub(super) fn last_vanished(&self, next_id: u64) -> Option<VanishedPod> {
-        let is_outlived = |call: &BrokenCall| call.next_id != Some(next_id);
+        let is_outlived = |call: &EndedCall| call.next_id != Some(next_id);
         let all = self.vanished.iter();
-        let (pod, call) = all.max_by_key(|(_, it)| (is_outlived(it), it.at, it.id))?;
+        let (pod, call) =
+            all.max_by_key(|(_, it)| (is_outlived(it), !it.has_left, it.at, it.id))?;
         Some(VanishedPod {
             name: pod.1.clone(),
             uid: call.uid.clone(),
             is_outlived: is_outlived(call),
+            has_left: call.has_left,
         })
     }
 

@@ -267,6 +267,24 @@ async fn outlived_pod_and_furthest_position_are_remembered() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn broadcast_pod_that_has_left_is_absent_until_it_is_back() {
+    let mut leader = Leader::new().granting().await;
+    Arc::make_mut(&mut leader.declared).mode = DeliveryMode::Broadcast.into();
+    let absent = || {
+        let pod = leader.attachments.snapshot().vanished.remove("s")?;
+        Some((pod.is_outlived, pod.has_left))
+    };
+    let _other = leader.attach("a");
+    let mut restarting = leader.attach("b");
+    let report = report_on("a", PushState::Waiting);
+    restarting.report(&report).unwrap();
+    restarting.leave();
+    assert_eq!(absent(), Some((true, true)));
+    let _back = leader.attach("b");
+    assert_eq!(absent(), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_leader_grants_no_leases_for_three_seconds() {
     let leader = Leader::new();
     let mut one = leader.attach("1");

@@ -781,6 +781,7 @@ async fn outlived_pod_is_unknown_even_without_pushers() {
             name,
             uid,
             is_outlived,
+            has_left: false,
         };
         snapshot.vanished.insert("s".into(), pod);
         stats(&snapshot, "s").lag_records.is_some()
@@ -798,6 +799,7 @@ async fn vanished_pod_makes_a_broadcast_lag_unknown() {
             name,
             uid,
             is_outlived: true,
+            has_left: false,
         };
         snapshot.vanished.insert("s".into(), pod);
         let mut stats = stats(&snapshot, "s");
@@ -853,6 +855,34 @@ async fn subscription_is_behind_until_every_shard_is_known_to_be_there() {
     let attached = [pusher("s", "p", reports)];
     assert_eq!(behind(&attached, 8).await, [unknown, "s Some(1) "]);
     assert_eq!(behind(&attached, 7).await, [unknown]);
+}
+
+#[tokio::test]
+async fn broadcast_pod_without_a_position_or_absent_is_behind() {
+    let mut log = ten_records();
+    remember(&mut log, &[at(10)]).await;
+    let stream = log.state.stream_by_name(&"orders".parse().unwrap());
+    let stream = stream.unwrap();
+    let remaining = async |snapshot: &LagSnapshot| {
+        let found = snapshot.behind(stream, 10).await;
+        found.first().map(|it| it.remaining_records)
+    };
+    let healthy = pusher("s", "a", [at(10)]);
+    let down = pusher("s", "b", [no_position(PushState::Retrying)]);
+    let both = snapshot(&log, &[healthy.clone(), down]);
+    assert_eq!(remaining(&both).await, Some(None));
+
+    let mut alone = snapshot(&log, &[healthy]);
+    assert_eq!(remaining(&alone).await, None);
+    let pod = VanishedPod {
+        name: "b".into(),
+        uid: "uid".into(),
+        is_outlived: true,
+        has_left: true,
+    };
+    alone.vanished.insert("s".into(), pod);
+    assert_eq!(remaining(&alone).await, Some(None));
+    assert_eq!(stats(&alone, "s").lag_records, Some(0));
 }
 
 fn of_shard(index: u32, count: u32, report: pb::StreamReport) -> pb::StreamReport {

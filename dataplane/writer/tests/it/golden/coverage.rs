@@ -40,11 +40,11 @@ fn known_kinds() -> BTreeSet<String> {
         EntryKind::of(&Bytes::from(header)).ok()
     });
 
-    // Each name ends with its random part and an extension.
+    // Each name, except for owner files and receipts, ends with its random part and an extension.
     let endings = OBJECT_NAMES_SOURCE.split("{r:016x}.").skip(1);
     let objects = endings
         .filter_map(|rest| rest.split('"').next())
-        .chain(["json"]);
+        .chain(["json", "pyh"]);
     commands
         .chain(entries.map(entry_kind))
         .chain(objects.map(object_kind))

@@ -202,6 +202,7 @@ async fn single() -> GoldenWriter {
     Box::pin(acknowledge(&mut expected, &mut writer)).await;
     Box::pin(remove_records(&mut expected, &mut writer, &member)).await;
     Box::pin(erase_records(&mut expected, &mut writer, &member)).await;
+    Box::pin(drop_erasure_rules(&mut expected, &mut writer, &member)).await;
     Box::pin(compact_and_rotate(
         &mut expected,
         &mut writer,
@@ -464,6 +465,23 @@ async fn erase_records(expected: &mut Expected, writer: &mut Writer, member: &Me
     .await;
     expected.stream("erased").completed_erasures = 1;
     expected.ship(writer, "erased", 1).await;
+}
+
+/// Leaves the receipt of an erasure whose rules have gone with the trimmed records.
+async fn drop_erasure_rules(expected: &mut Expected, writer: &mut Writer, member: &Member) {
+    let name = "erased-and-trimmed";
+    expected.declare(writer, name, |_| {}).await;
+    expected.append(writer, name, 2).await;
+    expected.seal(writer, name).await;
+    expected.erase(writer, name, "customer-0", 1).await;
+    expected.trim(writer, name, 2).await;
+    wait_for_state(member, "the rules to be dropped", |state| {
+        let stream = stream(state, name);
+        !stream.needs_eraser() && stream.erasures.as_ref().unwrap().dropped_end == 2
+    })
+    .await;
+    expected.stream(name).completed_erasures = 1;
+    expected.ship(writer, name, 1).await;
 }
 
 /// Leaves a pass that has rewritten its chunk and waits for the recovery window. No later run of the

@@ -1,17 +1,14 @@
 //! Tests that cursors go back together with their records, or are known to be lost.
 
-use std::time::Duration;
-
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
-use pyramid_writer::recover::Options;
 use pyramid_writer::task::Task::{Archiver, Shipper};
 
 use super::archive::{LONG_INTERVAL, is_in_archive};
 use super::{
-    ALLOW_LOSS, DEFAULT, FLAGS, FROM_CHUNKS, LONG_WINDOW_FLAGS, TASKS, archive, archived,
-    keep_only_newest_snapshot, recover, replacement_machine, snapshot, values, with_copy_of_store,
+    DEFAULT, FLAGS, FROM_CHUNKS, LONG_WINDOW_FLAGS, TASKS, archive, archived,
+    keep_only_newest_snapshot, recover, replacement_machine, snapshot, values,
 };
 use crate::harness::{Writer, append, wait_until};
 use crate::machine::Machine;

@@ -83,9 +83,11 @@ pub(super) async fn export_until(
 pub(super) async fn lose_new_chunk(machine: &Machine, writer: &mut Writer) {
     writer.put_stream("late").await;
     archived(writer, &machine.store).await;
+    let older = all_chunks(&machine.store);
     writer.ship("late", "0").await;
     archived(writer, &machine.store).await;
-    let key = all_chunks(&machine.store).pop().unwrap();
+    let mut chunks = all_chunks(&machine.store).into_iter();
+    let key = chunks.find(|key| !older.contains(key)).unwrap();
     machine.store.lose(&key);
 }
 

@@ -8,9 +8,8 @@ use pyramid_protocol::{Batch, Offset, Records, StoredBatch};
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_START, ErasureOrigin};
-use pyramid_writer::recover::{Error, Options, Recovery, RecoveryReport, VerifyOptions};
+use pyramid_writer::recover::{Error, Options, RecoveryReport, VerifyOptions};
 use pyramid_writer::task::Task::{Archiver, Compactor, Shipper};
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::abandoned::salvage;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use pyramid_protocol::{ExitCode, Offset};
 use pyramid_storage::MemoryStore;
-use pyramid_writer::recover::{HandIn, Salvage};
+use pyramid_writer::recover::{Error, HandIn, Salvage};
 use pyramid_writer::replica;
-use pyramid_writer::task::Task::{Archiver, StoreMonitor};
+use pyramid_writer::task::Task::{Archiver, KeyRotation, StoreMonitor};
 use tokio::sync::watch;
 
 use super::abandoned::{discard, salvage};
@@ -88,6 +88,28 @@ async fn returning_replica_hands_in_its_records_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn records_of_a_deleted_stream_are_not_handed_in() {
+    let (mut old, mut writer) = Machine::with_stream_a(&[Archiver], &[]).await;
+    writer.put_stream("b").await;
+    archived(&writer, &old.store).await;
+    writer.append("a", &["lost"]).await;
+    writer.append("b", &["deleted"]).await;
+    old.kill(writer).await;
+    let new = replacement_machine(&old);
+    recover(&new, DEFAULT).await.unwrap();
+    let mut writer = new.start(&FLAGS).await;
+    writer.delete_stream("b").await;
+    writer.stop().await;
+    assert_eq!(restart(&old).await, HandIn::Complete(1));
+    assert_eq!(salvage(&new, "a", 0, 0).await.unwrap(), ["0=lost"]);
+    let deleted = salvage(&new, "b", 0, 0).await;
+    assert!(
+        matches!(deleted, Err(Error::IncompleteExport(_))),
+        "{deleted:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn records_are_kept_until_the_recovery_has_ended() {
     let old = killed_after_snapshot().await;
     fence(&old.store).await;
@@ -153,7 +175,7 @@ async fn records_are_kept_if_a_copy_has_used_their_offsets() {
 /// The first replica has an entry that was never committed, where the others have an acknowledged one.
 #[tokio::test(start_paused = true)]
 async fn export_prefers_the_newest_of_three_logs() {
-    let mut cluster = Cluster::with_stream_a(&[StoreMonitor, Archiver], &[]).await;
+    let mut cluster = Cluster::with_stream_a(&[StoreMonitor, KeyRotation, Archiver], &[]).await;
     cluster[0].append("a", &["shared"]).await;
     archived(&cluster[0], &cluster.machines[0].store).await;
     let new = replacement_machine(&cluster.machines[0]);

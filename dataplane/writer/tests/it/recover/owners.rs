@@ -172,7 +172,10 @@ async fn lost_files_do_not_bring_the_old_writer_back() {
     for lost in [0, report.epoch] {
         old.store.lose(&names().owner_file(lost));
         for flags in [&[][..], &["--restore-owner-file"][..]] {
-            assert_fenced_by(try_start(&old.copy(), flags).await, report.epoch);
+            // What one copy of the volume hands in would make the next one look rolled back.
+            let mut copy = old.copy();
+            copy.store = with_copy_of_store(&old).store;
+            assert_fenced_by(try_start(&copy, flags).await, report.epoch);
         }
     }
 }

@@ -11,7 +11,7 @@ use pyramid_runtime::{Entropy as _, SystemEntropy};
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::object_store::{Error, StoreLayer, StoreOperation, StoreRequest};
 use pyramid_storage::{MemoryStore, ObjectStore};
-use pyramid_writer::recover::{Loss, Recovery};
+use pyramid_writer::recover::Loss;
 use pyramid_writer::task::Task::{self, Archiver};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

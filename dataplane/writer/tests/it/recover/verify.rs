@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pyramid_runtime::SystemEntropy;
 use pyramid_storage::{Keks, ObjectKey, reencrypt};
-use pyramid_writer::recover::{Options, Verification, VerifyOptions};
+use pyramid_writer::recover::{Verification, VerifyOptions};
 use pyramid_writer::task::Task::{self, Archiver, Checkpointer, Cleaner, Compactor, Shipper};
 use tokio::time::sleep;
 

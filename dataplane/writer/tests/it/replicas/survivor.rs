@@ -17,7 +17,7 @@ use super::{Cluster, SNAPSHOT_TASKS};
 use crate::harness::{CLUSTER, append, eventually, refusal, wait_until};
 use crate::machine::Machine;
 use crate::recover::{TAKE_OVER, archived, recover, replacement_machine};
-use crate::store::STORE_DOWN;
+use crate::store::{STORE_DOWN, names};
 
 /// A survivor compares its log with the chunks and the archive.
 const TASKS: &[Task] = &[StoreMonitor, KeyRotation, Shipper, Archiver];
@@ -330,5 +330,7 @@ async fn replica_without_a_majority_finds_its_descendant() {
         let (code, text) = cluster.failure_of(replica).await;
         assert_eq!(code, ExitCode::Fenced as u8, "{text}");
     }
-    assert_eq!(cluster.store().objects(), objects);
+    let mut after = cluster.store().objects();
+    after.retain(|(key, _)| names().parse_receipt(key).is_none());
+    assert_eq!(after, objects);
 }

@@ -113,7 +113,8 @@ impl RegionSimulation {
     /// Waits until all replicas of a replaced Writer have exited. Its bucket must then have the
     /// acknowledged records that the current history lacks, except for as many as a replica keeps.
     pub(super) async fn check_hand_in(&mut self, old: usize) -> anyhow::Result<()> {
-        let (mut handed_in, mut kept) = (0, 0);
+        let mut handed_in = 0;
+        let mut kept = 0;
         for _ in 0..self.regions[old].writer.len() {
             let exit = timeout(2 * WAIT_TIMEOUT, self.regions[old].writer.wait_for_exit()).await;
             match exit.context("an old replica is not fenced")??.1 {

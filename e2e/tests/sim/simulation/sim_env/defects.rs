@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use pyramid_protocol::ExitCode;
-use pyramid_writer::recover;
+use pyramid_writer::{recover, replica};
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -137,10 +136,10 @@ impl SimEnv {
         tokio::try_join!(recovering, fenced)?;
         for machine in self.writer.iter_mut() {
             if let Ok(exit) = timeout(Duration::ZERO, machine.wait_for_exit()).await {
-                let code = exit?.err().map(|error| error.exit_code());
+                let exit = exit?;
                 ensure!(
-                    code == Some(ExitCode::Fenced as u8),
-                    "a fenced replica exited with {code:?}"
+                    matches!(exit, Err(replica::Error::Replaced { .. })),
+                    "a fenced replica exited with {exit:?}"
                 );
             }
             machine.set_defect(Some(Fault::NoStore))?;

@@ -122,8 +122,7 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
         return step;
     }
     // A change of the members could remove the Pod that reports these records.
-    let is_kept = |slot: &Slot| slot.has_kept_records() && leader.member_in(slot).is_none();
-    if state.slots.iter().any(is_kept) {
+    if !state.kept_slots(&leader).is_empty() {
         return WriterAction::Stall(StallReason::KeptRecords);
     }
     let waiting = match change {
@@ -396,12 +395,13 @@ fn delete_unused_volume(
     // If a voter has moved into the slot of a missing one, that one may be in any slot.
     let ordinals: BTreeSet<_> = leader.voters().map(Member::ordinal).collect();
     let are_voters_located = ordinals.len() == leader.voters().count();
+    let kept = state.kept_slots(leader);
     let is_unused = |slot: &&Slot| {
         let member = leader.member_in(slot);
         if slot.is_marked_for_replacement() {
             return member.is_none_or(|member| !member.is_voter);
         }
-        if slot.has_kept_records() {
+        if kept.iter().any(|it| it.ordinal == slot.ordinal) {
             return false;
         }
         let is_new = slot.stamp().is_none() && slot.claim.as_ref().is_some_and(|it| it.is_from_set);

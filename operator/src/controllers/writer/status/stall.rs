@@ -97,15 +97,16 @@ impl StatusInputs<'_> {
 
     /// Quotes each replica that could not hand in its records, and offers to give those up.
     fn describe_kept_records(&self) -> (&'static str, String) {
-        let slots = self.observed.slots.iter();
-        let (mut problems, mut uids) = (Vec::new(), Vec::new());
-        for slot in slots.filter(|slot| slot.has_kept_records()) {
+        let leader = self.observed.leader();
+        let mut problems = Vec::new();
+        let mut uids = Vec::new();
+        for slot in leader.iter().flat_map(|it| self.observed.kept_slots(it)) {
             let problem = self.replica_problem(slot).unwrap_or_default();
             problems.push(format!("{}: {problem}", slot.pod_name));
             uids.extend(slot.claim.as_ref().map(|claim| claim.uid.as_str()));
         }
         let message = format!(
-            "Volumes of the replaced Writer have records that are nowhere else, so they are not \
+            "Volumes of the replaced Writer may have records that are nowhere else, so they are not \
              deleted. Copy those records if you need them, and then give the volumes up: `{}`. {}",
             self.annotate_command(annotation::REPLACE_VOLUMES, &uids.join(",")),
             problems.join(". ")

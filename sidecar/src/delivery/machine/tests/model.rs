@@ -458,7 +458,7 @@ impl Model {
         environment.signals.mismatches += u64::from(effects.contains(&Effect::CheckAll));
         environment
             .open_gate
-            .take_if(|_| effects.contains(&Effect::ForgetSiblings));
+            .take_if(|_| effects.contains(&Effect::ForgetOtherShards));
         environment.has_retry_slot &= self.delivery.needs_retry_slot();
         self.effects.extend(effects);
         if let Some(accepted) = self.delivery.status().accepted {
@@ -491,7 +491,7 @@ impl Model {
             assert_eq!(skip, None, "a skipped record is pushed");
             let state = self.delivery.status().state;
             assert!(matches!(state, PushState::Pushing | PushState::Retrying));
-            if self.delivery.has_siblings() && position.epoch > 0 {
+            if self.delivery.is_sharded() && position.epoch > 0 {
                 let entered = Some((position.stream_id, position.epoch));
                 assert_eq!(environment.open_gate, entered, "the gate is closed");
             }

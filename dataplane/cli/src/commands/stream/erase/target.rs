@@ -75,6 +75,15 @@ impl Target {
         self.info.stream_id
     }
 
+    /// Returns the end of the stream when the command started.
+    pub(super) fn first_end(&self) -> u64 {
+        self.info.next_offset
+    }
+
+    pub(super) fn was_recovered(&self) -> bool {
+        self.info.epoch != 0
+    }
+
     /// Selects the records at these offsets, in addition to those of the keys.
     pub(super) async fn select(&mut self, ranges: Vec<RangeArg>) -> anyhow::Result<()> {
         let mut resolved = Vec::new();

@@ -506,6 +506,18 @@ fn volume_with_kept_records_is_deleted_only_on_approval() {
     let claim = kept.slots[1].claim.as_mut().unwrap();
     claim.is_replacement_approved = true;
     assert_eq!(plan_applied(kept), delete);
+
+    // A replica that cannot run reports nothing, and a planned move has accepted no loss.
+    let after_move = |exit_code| ObservedState {
+        has_moved_here: true,
+        ..after_recovery(exit_code)
+    };
+    assert_eq!(plan_applied(after_recovery(81)), delete);
+    assert_eq!(plan_applied(after_move(83)), delete);
+    assert_eq!(
+        plan_applied(after_move(81)),
+        WriterAction::Stall(StallReason::KeptRecords)
+    );
 }
 
 #[test]
