@@ -129,7 +129,7 @@ build: ## build every program and every test, with debug checks
 	$(CARGO) build --workspace --locked --bins --tests
 	$(CARGO) build --workspace --locked --test cluster
 
-programs: $(if $(filter $(HOST_ARCH),$(ARCH)),,$(ZIGBUILD)) ## build the static, fully optimised programs for ARCH; takes 15 to 30 minutes
+programs: $(if $(filter $(HOST_ARCH),$(ARCH)),,$(ZIGBUILD)) ## build the static, fully optimised programs for ARCH; takes about 45 minutes on two slow cores
 	$(call add_target,$(PLATFORM))
 ifeq ($(ARCH),$(HOST_ARCH))
 	@command -v musl-gcc >/dev/null || { \

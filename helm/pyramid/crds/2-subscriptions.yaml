@@ -267,9 +267,9 @@ spec:
                       type: integer
                     key:
                       default: ""
-                      description: "If not empty, only the records with this key are skipped. It is percent-encoded: write % as %25, and any byte as in %00%C8. It has at most 2048 bytes after decoding."
+                      description: "If not empty, only the records with this key are skipped. It is percent-encoded: write % as %25, a backslash as %5C, and any byte as in %00%C8. It has at most 2048 bytes after decoding."
                       maxLength: 6144
-                      pattern: ^([^%]|%[0-9A-Fa-f]{2})*$
+                      pattern: ^([^%\\]|%[0-9A-Fa-f]{2})*$
                       type: string
                       x-kubernetes-validations:
                       - message: the key of a skip must have at most 2048 bytes

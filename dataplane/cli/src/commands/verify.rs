@@ -104,7 +104,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
             .verify(options)
             .await
             .map_err(bucket::explain_error)?;
-        let replaced = Box::pin(recovery.replaced_writers()).await;
+        let replaced = recovery.replaced_writers().await;
         for writer in replaced.map_err(bucket::explain_error)? {
             verified.notes.extend(writer.is_pending().then(|| Finding {
                 object: None,

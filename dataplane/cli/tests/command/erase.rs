@@ -15,7 +15,7 @@ fn records(dev: &DevProcess, name: &str) -> Vec<Value> {
 
 /// Asserts success, and returns the notices and each stream's count.
 #[track_caller]
-fn notices_and_counts(erased: CommandOutput) -> (String, Value) {
+fn notices_and_counts(erased: &CommandOutput) -> (String, Value) {
     assert_eq!(erased.code, Some(0), "{erased:?}");
     let count = |line| serde_json::from_str::<Value>(line).unwrap()["matching_records"].clone();
     let counts = erased.stdout.lines().map(count).collect();
@@ -48,13 +48,13 @@ fn typo_fails_and_a_repetition_succeeds() {
 
     let warnings = "warning: no record has the key bob\nwarning: no record of refunds matches\n";
     assert_eq!(
-        notices_and_counts(erase(&dev, "orders refunds --key ann --key bob")),
+        notices_and_counts(&erase(&dev, "orders refunds --key ann --key bob")),
         (warnings.to_owned(), json!([2, 0]))
     );
-    let (_, counts) = notices_and_counts(erase(&dev, "orders --key ann"));
+    let (_, counts) = notices_and_counts(&erase(&dev, "orders --key ann"));
     assert_eq!(counts, json!([0]));
     erase(&dev, "orders --key nan").expect_failure(1);
-    let (_, counts) = notices_and_counts(erase(&dev, "orders --key nan --no-count"));
+    let (_, counts) = notices_and_counts(&erase(&dev, "orders --key nan --no-count"));
     assert_eq!(counts, json!([null]));
     let receipts = stream(&dev, "erasures orders refunds --output json").json();
     assert_eq!(receipts.last().unwrap()["stream"], "refunds");
@@ -76,10 +76,10 @@ fn subscription_without_a_pusher_is_not_overtaken_silently() {
     }
     assert_eq!(stream(&dev, "read refunds").ok(), "deleted\n");
 
-    let (notices, counts) = notices_and_counts(erase(&dev, "refunds orders --key ann --no-wait"));
+    let (notices, counts) = notices_and_counts(&erase(&dev, "refunds orders --key ann --no-wait"));
     assert!(notices.contains(lag), "{notices}");
     assert_eq!(counts, json!([1, 1]));
-    notices_and_counts(erase(&dev, "refunds orders --key ann --timeout 0s"));
+    notices_and_counts(&erase(&dev, "refunds orders --key ann --timeout 0s"));
 }
 
 #[test]
@@ -110,10 +110,12 @@ fn positions_of_a_search_are_erased_in_their_own_streams() {
         dev.run_with_input(arguments, found.as_bytes())
     };
     erase_found("orders").expect_failure(1);
+    let error = erase(&dev, "orders --offset 4711:0:0").expect_failure(1);
+    assert!(error.contains("name its stream, or search"), "{error}");
     let error = erase(&dev, "orders refunds --offset 0").expect_failure(1);
     assert!(error.contains("does not name its stream"), "{error}");
     for expected in [json!([1, 1]), json!([0, 0])] {
-        assert_eq!(notices_and_counts(erase_found("refunds")).1, expected);
+        assert_eq!(notices_and_counts(&erase_found("refunds")).1, expected);
     }
     assert_eq!(stream(&dev, "read orders").stdout, "tea\nrice\n");
     assert_eq!(stream(&dev, "read refunds").stdout, "rice\n");

@@ -75,7 +75,7 @@ impl<T> Rule<T> {
             }
             (FirstStore(event), Some(_), Ok(_), _) => audit.remember_store(&event),
             (FirstStore(event) | Query(event), None, _, Some(it)) => {
-                audit.refused(event, it.reason())
+                audit.refused(event, it.reason());
             }
             _ => {}
         }

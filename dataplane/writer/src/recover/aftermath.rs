@@ -70,13 +70,15 @@ impl Recovery {
     /// # Errors
     ///
     /// Fails if the object store does.
-    pub async fn replaced_writers(&self) -> Result<Vec<ReplacedWriter>, Error> {
-        let state = self.state();
-        let listed = receipts::list(&self.scanner.chunks).await;
-        let listed = listed.map_err(Error::Store)?;
-        let ancestors = state.lineage().filter(|it| *it != state.epoch());
-        let describe = |epoch| ReplacedWriter::new(epoch, state.is_discarded(epoch), &listed);
-        Ok(ancestors.map(describe).collect())
+    pub fn replaced_writers(&self) -> BoxFuture<'_, Result<Vec<ReplacedWriter>, Error>> {
+        Box::pin(async move {
+            let state = self.state();
+            let listed = receipts::list(&self.scanner.chunks).await;
+            let listed = listed.map_err(Error::Store)?;
+            let ancestors = state.lineage().filter(|it| *it != state.epoch());
+            let describe = |epoch| ReplacedWriter::new(epoch, state.is_discarded(epoch), &listed);
+            Ok(ancestors.map(describe).collect())
+        })
     }
 
     /// Returns what the recoveries of this history have left to do. It lists all chunks.

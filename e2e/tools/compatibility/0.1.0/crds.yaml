@@ -853,7 +853,7 @@ pyramid.dev/v1 Subscription:
                 key:
                   default: ''
                   maxLength: 6144
-                  pattern: ^([^%]|%[0-9A-Fa-f]{2})*$
+                  pattern: ^([^%\\]|%[0-9A-Fa-f]{2})*$
                   type: string
                   x-kubernetes-validations:
                   - {rule: size(bytes(self)) - 2 * (size(self.split('%')) - 1) <= 2048}

@@ -240,7 +240,12 @@ fn parse_file<T>(path: &Path, parse: fn(&str) -> anyhow::Result<T>) -> anyhow::R
 
 /// Gives each range to the stream that it belongs to.
 async fn assign_ranges(targets: &mut [Target], ranges: Vec<RangeArg>) -> anyhow::Result<()> {
-    if let [only] = targets {
+    // A position of another stream must not get the advice to use its offset in this one.
+    if let [only] = targets
+        && ranges
+            .iter()
+            .all(|it| it.stream_id().is_none_or(|id| id == only.stream_id()))
+    {
         return only.select(ranges).await;
     }
     for range in &ranges {
