@@ -8,6 +8,7 @@ import argparse
 import base64
 import hmac
 import json
+import re
 import struct
 import sys
 from collections import namedtuple
@@ -224,11 +225,25 @@ def varint(message, position):
 def to_json(offset, time_ms, record):
     by_number = dict(fields(record))
     value = text("value", by_number.get(1, b""))
-    key = text("key", by_number[3]) if by_number.get(3) else {}
+    key = key_text(by_number[3]) if by_number.get(3) else {}
     headers = [dict(fields(header)) for number, header in fields(record) if number == 2]
     headers = [{"name": one[1].decode()} | text("value", one.get(2, b"")) for one in headers]
     erased = {"erased": True} if by_number.get(4) else {}
     return {"offset": offset, "time_ms": time_ms} | key | value | {"headers": headers} | erased
+
+
+def key_text(key):
+    """Percent-encodes a key if a copy of its text could name another key."""
+    decoded = key.decode(errors="surrogateescape")
+    is_text = not re.search(r"[\udc80-\udcff]", decoded)
+    if is_text and decoded == decoded.strip() and not re.search(r"%[0-9A-Fa-f]{2}|[\x00-\x1f\x7f-\x9f\\]", decoded):
+        return {"key": decoded}
+
+    def spell(character):
+        if character not in "%+&#\\" and ("!" <= character <= "~" or is_text and character.isalnum()):
+            return character
+        return "".join(f"%{byte:02X}" for byte in character.encode(errors="surrogateescape"))
+    return {"key_encoded": "".join(map(spell, decoded))}
 
 
 def text(name, value):
