@@ -250,7 +250,7 @@ fn refused_erasure_changes_nothing() {
         ("--key= --yes", 2, "the key is empty"),
         ("--offset 0", 1, "pass --yes to confirm"),
         ("--offset 0..2 --yes", 1, "no record at offset 1"),
-        ("--offset 4711:1:0 --yes", 1, "not in the current stream"),
+        ("--offset 4711:1:0 --yes", 1, "has the stream id 4711"),
     ] {
         let error = stream(&dev, &format!("erase orders --reason r {flags}")).expect_failure(code);
         assert!(error.contains(expected), "{error}");
