@@ -70,7 +70,7 @@ impl State {
         self.discarded_epochs.contains(&epoch)
     }
 
-    /// Returns what clients are told about this history.
+    /// Returns the description of this history that responses carry.
     #[must_use]
     pub fn history(&self) -> History {
         let replaced = self.lineage().chain(self.discarded_epochs.iter().copied());

@@ -67,7 +67,7 @@ async fn failing_record_is_not_pushed_from_the_buffer_forever() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_shard_is_told_of_erased_offsets() {
+async fn every_shard_gets_the_erased_offsets() {
     for shards in [1, 2] {
         let (writer, application) = start(shards).await;
         writer.erase("a", |offset| [20, 21, 30].contains(&offset));
