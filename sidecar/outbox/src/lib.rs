@@ -1,0 +1,1 @@
+//! Sends the rows of a PostgreSQL outbox to their streams, exactly once.
