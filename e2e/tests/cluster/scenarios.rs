@@ -10,6 +10,7 @@
 //!
 //! Every scenario also fails if a Pod is evicted, restarts or runs out of memory without its doing.
 
+mod acceptance;
 mod admission;
 mod at_least_once;
 mod authorization;
@@ -228,6 +229,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
     }
     Replicas {
         shards::slow_consumer_scales_under_a_backlog,
+        acceptance::script_passes_only_without_a_loss,
         replicas::leader_is_deleted_killed_and_cut_off,
         replicas::second_drain_waits,
         replicas::deleted_claims_are_replaced,

@@ -6,7 +6,7 @@
 //! `WrongOffset`.
 //!
 //! In addition, [`produce`] appends numbered orders through the pod's pusher, and [`check`]
-//! verifies what was received.
+//! verifies what was received. [`timing`] supports long, measured runs.
 
 mod check;
 mod consumer;
@@ -15,6 +15,7 @@ mod http;
 mod produce;
 mod reject;
 mod service;
+mod timing;
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -56,6 +57,9 @@ struct Args {
     /// Reject every order that has exactly this body, to try out retries, skips and parking.
     #[arg(long, value_name = "BODY")]
     reject: Option<String>,
+    /// Record when each order is stored. The database keeps this setting.
+    #[arg(long)]
+    timed: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -69,6 +73,22 @@ enum Command {
         /// Path of the database. The application may be running.
         #[arg(long)]
         database: PathBuf,
+    },
+    /// Print a line for each order that was stored with --timed: its offset, and the Unix time in
+    /// microseconds.
+    Times {
+        /// Path of the database. The application may be running.
+        #[arg(long)]
+        database: PathBuf,
+    },
+    /// Delete old orders. The positions stay, so these orders are not delivered again.
+    Prune {
+        /// Path of the database. The application may be running.
+        #[arg(long)]
+        database: PathBuf,
+        /// The offset of the first order to keep, in every stream.
+        #[arg(long, value_name = "OFFSET")]
+        before: u64,
     },
 }
 
@@ -94,6 +114,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         database,
         print,
         reject,
+        timed,
     } = args;
     match command {
         Some(Command::Produce(args)) => {
@@ -102,6 +123,12 @@ async fn run(args: Args) -> anyhow::Result<()> {
         Some(Command::Check { database }) => {
             let found = check::check(&mut database::open_existing(&database)?)?;
             return Ok(writeln!(io::stdout(), "{found}")?);
+        }
+        Some(Command::Times { database }) => {
+            return timing::print(&database::open_existing(&database)?, &mut io::stdout());
+        }
+        Some(Command::Prune { database, before }) => {
+            return Ok(timing::prune(&database::open_existing(&database)?, before)?);
         }
         None => {}
     }
@@ -113,6 +140,9 @@ async fn run(args: Args) -> anyhow::Result<()> {
             Some(closed) if closed.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             _ => Err(error),
         });
+    }
+    if timed {
+        timing::enable(&database)?;
     }
     let service = service::ConsumerService::new(database, reject.map(reject::Rejector::new));
     let shutdown = shutdown_signal()?;

@@ -8,9 +8,10 @@
 //! after being idle. The producer then reads the stream to find its last order, and continues after
 //! it.
 
+use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
@@ -61,10 +62,14 @@ pub(crate) struct Args {
     /// Exit after this many orders, including those of earlier runs. Default: unlimited.
     #[arg(long)]
     count: Option<u64>,
+    /// Print a line for each acknowledgement: the order's number, and the Unix times in
+    /// microseconds at which it was sent and acknowledged.
+    #[arg(long)]
+    timed: bool,
 }
 
 /// Appends until `--count` is reached or `stop` completes, then prints the number of acknowledged
-/// orders. Every failure is retried, except for a failure to write to `out`.
+/// orders. Every failure is retried, except for a failure to write that number to `out`.
 pub(crate) async fn run(
     args: Args,
     stop: impl Future<Output = ()>,
@@ -96,8 +101,12 @@ pub(crate) async fn run(
                     // error.
                     biased;
                     response = session.next_ack(), if session.has_unacknowledged() => {
-                        response?;
+                        let sent_us = response?;
                         progress = Some(session.progress);
+                        if args.timed {
+                            let number = session.progress.acknowledged - 1;
+                            drop(writeln!(out, "{number} {sent_us} {}", unix_time_us()));
+                        }
                     }
                     () = stop.as_mut(), if !is_stopping => is_stopping = true,
                     _ = ticks.tick(), if should_send && session.has_capacity() => session.append(&args)?,
@@ -169,6 +178,8 @@ struct ProducerSession {
     max_in_flight: u64,
     /// The time of the last acknowledgement, or of the first order after it.
     waiting_since: Instant,
+    /// When each unacknowledged order was sent, oldest first.
+    sent_us: VecDeque<u128>,
 }
 
 impl ProducerSession {
@@ -242,6 +253,7 @@ impl ProducerSession {
             progress: now,
             max_in_flight: max_in_flight.into(),
             waiting_since: Instant::now(),
+            sent_us: VecDeque::new(),
         })
     }
 
@@ -290,12 +302,14 @@ impl ProducerSession {
         if !self.has_unacknowledged() {
             self.waiting_since = Instant::now();
         }
+        self.sent_us.push_back(unix_time_us());
         self.next_number += 1;
         Ok(())
     }
 
-    /// Waits for the oldest in-flight order to be acknowledged. This method is cancel safe.
-    async fn next_ack(&mut self) -> anyhow::Result<()> {
+    /// Waits for the oldest in-flight order to be acknowledged, and returns when it was sent. This
+    /// method is cancel safe.
+    async fn next_ack(&mut self) -> anyhow::Result<u128> {
         let response = self.responses.message().await.map_err(status_error)?;
         match response
             .and_then(|response| response.result)
@@ -311,11 +325,20 @@ impl ProducerSession {
                     ));
                 }
                 self.progress.acknowledged += 1;
-                Ok(())
+                self.sent_us.pop_front().context("no order is in flight")
             }
             AppendResult::Refused(refusal) => Err(anyhow::anyhow!(refusal.message)),
         }
     }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the time is only printed, to be compared with that of another process"
+)]
+fn unix_time_us() -> u128 {
+    let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    elapsed.unwrap_or_default().as_micros()
 }
 
 /// Creates or takes over the producer.
@@ -678,6 +701,25 @@ mod tests {
             .collect();
         assert_eq!(bodies, orders_below(8));
         assert_eq!(state.resume_ids, [None, Some(1), None, None]);
+    }
+
+    #[tokio::test]
+    async fn only_acknowledged_orders_are_timed() {
+        let state = FakePusherState {
+            drop_response_at: Some(1),
+            max_in_flight: 1,
+            ..FakePusherState::default()
+        };
+        let (_pusher, endpoint, _serving) = serve(state).await;
+        let args = args(&endpoint, &["--rate", "1000", "--count", "3", "--timed"]);
+        let mut out = Vec::new();
+        run(args, std::future::pending(), &mut out).await.unwrap();
+        let out = String::from_utf8(out).unwrap();
+        let numbers: Vec<&str> = out
+            .lines()
+            .filter_map(|line| Some(line.split_once(' ')?.0))
+            .collect();
+        assert_eq!(numbers, ["0", "2"], "{out}");
     }
 
     #[tokio::test]
