@@ -60,6 +60,7 @@ lint: tools docs $(PYTHON) ## before you push: run Clippy, and check compatibili
 	.tools/buf lint dataplane/protocol/proto
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/check.py
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/test_check.py
+	$(PYTHON)/bin/python -B e2e/tools/compatibility/counts.py
 	$(PYTHON)/bin/python -B e2e/tools/cycles/check.py
 	$(PYTHON)/bin/python -B e2e/tools/cycles/test_check.py
 	$(PYTHON)/bin/python -B e2e/tools/mirror/test_mirror.py

@@ -6,12 +6,13 @@
 
 use std::path::Path;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use pyramid_protocol::StreamName;
 
 use crate::admin::AdminConnection;
 use crate::cluster;
 use crate::connection::{Args, WriterTarget, managed_by_operator_error};
+use crate::demo_build::CLUSTER_ADVICE;
 
 /// Selects a Writer on Kubernetes.
 #[derive(Debug, clap::Args)]
@@ -20,6 +21,11 @@ pub(crate) struct ObjectArgs {
     /// or uses, or else the default Writer.
     #[arg(value_name = "WRITER")]
     pub(crate) name: Option<String>,
+}
+
+/// The error for the name of a Writer in a command that does not use a cluster.
+pub(crate) fn no_cluster_error(name: &str) -> anyhow::Error {
+    anyhow!("{name:?} names a Writer on Kubernetes, but no cluster is selected; {CLUSTER_ADVICE}")
 }
 
 /// The flags that select a Writer or a cluster.

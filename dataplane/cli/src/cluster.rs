@@ -174,7 +174,8 @@ impl Args {
             if is_not_found(&error) {
                 return anyhow!(
                     "no kubeconfig found: {error}; pass --kubeconfig with the file that `kubectl` \
-                     uses"
+                     uses, or leave out --namespace, --context and --service-account to use \
+                     `pyramid dev`"
                 );
             }
             error.into()

@@ -30,6 +30,7 @@ use tonic::metadata::MetadataValue;
 use crate::admin::replicas::ReplicaClients;
 use crate::admin::{AdminConnection, CallerIdentity};
 use crate::certificates::CertificateDirs;
+use crate::demo_build::CLUSTER_ADVICE;
 use crate::dev_dir::{self, DATA_DIR, DevInfo};
 use crate::output::shell_quote;
 
@@ -548,7 +549,7 @@ fn find_running_dev(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<De
     if !dev_dir::is_locked(data_dir)? {
         bail!(
             "`pyramid dev` is not running in {name}; start it with `pyramid dev --data-dir {}`, \
-             pass --writer, or pass --namespace to use a cluster",
+             or pass --writer; {CLUSTER_ADVICE}",
             shell_quote(&name.to_string())
         );
     }
@@ -755,7 +756,7 @@ pub(crate) fn explain_refusal(
         // The Writer does not distinguish a missing stream from one the caller cannot access.
         (AccessMethod::Direct, Reason::NotFound) => anyhow!(
             "{message}; create the stream with `pyramid stream create {quoted}`, or grant access \
-             with `pyramid stream grant {quoted} --append NAME --read NAME`"
+             with `pyramid stream grant`"
         ),
         (AccessMethod::Direct, Reason::Denied) => {
             let flag = ["append", "read", "manage", "erase"]

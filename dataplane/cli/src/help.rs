@@ -166,7 +166,7 @@ pub(crate) fn explain_early_flag(mut error: clap::Error, first: Option<OsString>
         Some(ContextValue::String(flag)) if first.to_string_lossy().starts_with(flag)
     );
     if error.kind() == ErrorKind::UnknownArgument && is_first {
-        let tip = "put flags after the command, as in `pyramid stream list -n shop`";
+        let tip = "put flags after the command, as in `pyramid stream list --output json`";
         error.insert(
             ContextKind::Suggested,
             ContextValue::StyledStrs(vec![tip.into()]),

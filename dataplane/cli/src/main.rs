@@ -24,6 +24,7 @@ mod connection;
 #[cfg(test)]
 #[cfg(feature = "kubernetes")]
 mod default_tests;
+mod demo_build;
 mod dev_dir;
 mod exit;
 mod export_file;
@@ -45,6 +46,7 @@ use crate::commands::{
     bench, certificate, chunk, console, dev, discard, drain, export, keys, recover, replica, sql,
     stream, sub, test_app, verify,
 };
+use crate::demo_build::IS_DEMO_BUILD;
 use crate::exit::{EXIT_PROBLEMS, EXIT_USAGE, ErrorList, ProblemsError, UsageError};
 use crate::output::{Output, OutputClosed, OutputFormat, print_notice};
 use crate::signals::{EXIT_INTERRUPTED, InterruptedError};
@@ -132,14 +134,26 @@ enum Command {
 }
 
 fn parser() -> clap::Command {
-    help::hide_unused_flags(Args::command())
+    let root = help::hide_unused_flags(Args::command());
+    if IS_DEMO_BUILD {
+        return demo_build::trim_help(root);
+    }
+    root
+}
+
+fn exit_with_usage_error(error: clap::Error) -> ! {
+    let error = help::explain_early_flag(error, std::env::args_os().nth(1));
+    if IS_DEMO_BUILD {
+        demo_build::explain_error(error).exit();
+    }
+    error.exit()
 }
 
 fn main() -> ExitCode {
     let Args { command, output } = parser()
         .try_get_matches()
         .and_then(|matches| Args::from_arg_matches(&matches))
-        .unwrap_or_else(|error| help::explain_early_flag(error, std::env::args_os().nth(1)).exit());
+        .unwrap_or_else(|error| exit_with_usage_error(error));
     let mut output = Output::new(output);
     let runtime = match threads::runtime(threads::WRITER_CORES_MAX) {
         Ok(runtime) => runtime,

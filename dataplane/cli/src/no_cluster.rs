@@ -32,10 +32,7 @@ impl Args {
 
     /// Always fails. This is only reachable when invoked as `kubectl pyramid`.
     pub(crate) async fn open(self) -> anyhow::Result<Cluster> {
-        bail!(
-            "this binary was built without Kubernetes support; rebuild it with the cargo feature \
-             `kubernetes`"
-        )
+        bail!(crate::demo_build::NOTICE)
     }
 }
 

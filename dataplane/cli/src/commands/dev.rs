@@ -98,8 +98,9 @@ Examples:
   pyramid dev --data-dir other --listen 127.0.0.1:0 --admin-listen 127.0.0.1:0 \\
     --local-listen 127.0.0.1:0                 # Run a second instance on free ports
 
-To push keys in parallel shards, run `pyramid sub scale dev-orders --shards 32`. With -f, a
-Subscription's spec.delivery also applies, such as shards and maxConcurrency.")]
+To push keys in parallel shards, run `pyramid sub scale dev-orders --shards 32`.
+
+With -f, a Subscription's spec.delivery also applies, such as shards and maxConcurrency.")]
 pub(crate) struct Args {
     /// Directory for the log, the chunks and the encryption key. Created if it does not exist.
     #[arg(long, env = "PYRAMID_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]

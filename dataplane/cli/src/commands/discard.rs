@@ -2,10 +2,9 @@
 //!
 //! The Writer deletes them, because only it knows for certain which history is live.
 
-use anyhow::bail;
 use serde_json::json;
 
-use crate::backend::{Backend, BackendArgs, ObjectArgs};
+use crate::backend::{Backend, BackendArgs, ObjectArgs, no_cluster_error};
 use crate::output::{Output, confirm};
 
 #[derive(Debug, clap::Args)]
@@ -53,9 +52,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         (Backend::Cluster(cluster), name) => {
             cluster.open().await?.discard_epoch(name, epoch).await?;
         }
-        (Backend::Writer(_), Some(name)) => bail!(
-            "{name:?} names a Writer on Kubernetes, but no cluster is selected; pass --namespace or --context"
-        ),
+        (Backend::Writer(_), Some(name)) => return Err(no_cluster_error(name)),
         (Backend::Writer(target), None) => target.admin().await?.discard_epoch(epoch).await?,
     }
     let text = format!(

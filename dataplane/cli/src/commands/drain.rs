@@ -7,7 +7,7 @@ use pyramid_protocol::pb::v1::DrainState;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::backend::{Backend, BackendArgs};
+use crate::backend::{Backend, BackendArgs, no_cluster_error};
 use crate::connection::WriterTarget;
 use crate::output::{Output, print_notice};
 
@@ -52,9 +52,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
                 .set_drained(name.as_deref(), drained)
                 .await?
         }
-        (Backend::Writer(_), Some(name)) => bail!(
-            "{name:?} names a Writer on Kubernetes, but no cluster is selected; pass --namespace or --context"
-        ),
+        (Backend::Writer(_), Some(name)) => return Err(no_cluster_error(&name)),
         (Backend::Writer(target), None) => set_drained(&target, drained).await?,
     };
     let text = match &token {

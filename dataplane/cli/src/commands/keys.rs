@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::admin::{AdminConnection, CallerIdentity};
-use crate::backend::{Backend, BackendArgs, ObjectArgs};
+use crate::backend::{Backend, BackendArgs, ObjectArgs, no_cluster_error};
 use crate::cluster::Cluster;
 use crate::output::{
     Output, confirm, format_table, format_time, pluralize, print_notice, shell_quote,
@@ -152,9 +152,7 @@ impl KeySource {
                 cluster: cluster.open().await.map(Box::new)?,
                 name,
             }),
-            (Backend::Writer(_), Some(name)) => bail!(
-                "{name:?} names a Writer on Kubernetes, but no cluster is selected; pass --namespace or --context"
-            ),
+            (Backend::Writer(_), Some(name)) => Err(no_cluster_error(&name)),
             (Backend::Writer(target), None) => Ok(Self::Writer(Box::new(target.admin().await?))),
         }
     }

@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::admin::admin_error;
-use crate::backend::{Backend, BackendArgs, ObjectArgs};
+use crate::backend::{Backend, BackendArgs, ObjectArgs, no_cluster_error};
 use crate::connection::WriterTarget;
 use crate::output::Output;
 
@@ -122,9 +122,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             _,
             Command::List(list::Args { object }) | Command::Transfer(TransferArgs { object, .. }),
         ) if let Some(name) = &object.name => {
-            bail!(
-                "{name:?} names a Writer on Kubernetes, but no cluster is selected; pass --namespace or --context"
-            )
+            return Err(no_cluster_error(name));
         }
         (Backend::Writer(target), _) => *target,
     };

@@ -60,7 +60,7 @@ fn stopped_dev_never_falls_back_to_another_writer() {
         let name = directory.display();
         let expected = format!(
             "error: `pyramid dev` is not running in {name}; start it with `pyramid dev --data-dir \
-             {name}`, pass --writer, or pass --namespace to use a cluster\n"
+             {name}`, or pass --writer; pass --namespace or --context to use a cluster\n"
         );
         let mut remove = command();
         remove.args(["stream", "rm", "orders", "--yes"]);
@@ -154,7 +154,7 @@ fn stale_kubeconfig_is_named_with_the_alternatives() {
 fn missing_stream_suggests_stream_create() {
     let dev = DevProcess::start();
     let hint = "; create the stream with `pyramid stream create orders`, or grant access with \
-         `pyramid stream grant orders --append NAME --read NAME`\n";
+         `pyramid stream grant`\n";
     for arguments in [
         &["info", "orders"][..],
         &["append", "orders", "tea"],

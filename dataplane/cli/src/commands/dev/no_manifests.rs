@@ -21,8 +21,8 @@ impl Manifests {
     pub(super) fn plan(&self) -> anyhow::Result<Plan> {
         anyhow::ensure!(
             !self.has_files,
-            "this build cannot read manifests; build it with `cargo build -p pyramid`, or use \
-             --subscribe"
+            "-f cannot read manifests, so use --subscribe: {}",
+            crate::demo_build::NOTICE
         );
         Ok(Plan::default())
     }

@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::backend::BackendArgs;
 use crate::bucket::{self, Bucket};
 use crate::commands::sub::find_halts;
+use crate::demo_build::IS_DEMO_BUILD;
 use crate::exit::{EXIT_INCOMPLETE, EXIT_PROBLEMS};
 use crate::output::{Output, escape_for_terminal, ignore_closed, pluralize};
 use crate::recovery_report::abandoned_lines;
@@ -133,8 +134,11 @@ async fn consumers(backend: BackendArgs, names: &[String]) -> Step {
         }
         Ok(_) => Step::done(subject, format!("{}, and none is halted", count(names))),
         Err(error) => {
-            let next =
-                "start the new Writer, and select it with --context, or --writer and --admin";
+            let next = if IS_DEMO_BUILD {
+                "start the new Writer, and select it with --writer and --admin"
+            } else {
+                "start the new Writer, and select it with --context, or --writer and --admin"
+            };
             let message = format!("the subscriptions cannot be listed: {error:#}");
             Step::new(subject, StepState::Unknown, message, next)
         }
