@@ -1,6 +1,7 @@
-"""Line charts as SVG."""
+"""Line and bar charts as SVG."""
 
 WIDTH, HEIGHT, COLUMNS = 560, 260, 2
+BARS_WIDTH, BARS_HEIGHT = 400, 170
 COLORS = ("#1f6feb", "#bc4c00", "#1a7f37", "#8250df")
 
 
@@ -23,13 +24,30 @@ def panel(title, x_label, lines):
     return parts
 
 
-def plot(charts):
-    """Returns an SVG file with a grid of charts. Each chart is a tuple of the arguments of `panel`."""
-    rows = -(-len(charts) // COLUMNS)
-    size = f'width="{WIDTH * min(len(charts), COLUMNS)}" height="{HEIGHT * rows}"'
+def bar_panel(title, subtitle, bars):
+    """Returns the elements of one chart. Each bar has a name, a value, its label, and whether it is highlighted."""
+    value_max = max(value for _, value, _, _ in bars) or 1
+    parts = [text(10, 20, title, 'font-weight="bold"'), text(10, 38, subtitle, 'fill="#57606a"')]
+    for row, (name, value, label, is_highlighted) in enumerate(bars):
+        y, length = 50 + 26 * row, 190 * value / value_max
+        parts += [text(114, y + 14, name, 'text-anchor="end"'),
+                  f'<rect x="120" y="{y}" width="{length:.0f}" height="19" fill="{COLORS[0] if is_highlighted else "#8c959f"}"/>',
+                  text(126 + length, y + 14, label)]
+    return parts
+
+
+def grid(panels, width, height):
+    """Returns an SVG file with the elements of each panel in a cell of that size."""
+    rows = -(-len(panels) // COLUMNS)
+    size = f'width="{width * min(len(panels), COLUMNS)}" height="{height * rows}"'
     parts = [f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">',
              f'<rect {size} fill="white"/>']
-    for number, chart in enumerate(charts):
+    for number, elements in enumerate(panels):
         row, column = divmod(number, COLUMNS)
-        parts += [f'<g transform="translate({column * WIDTH} {row * HEIGHT})">', *panel(*chart), "</g>"]
+        parts += [f'<g transform="translate({column * width} {row * height})">', *elements, "</g>"]
     return "\n".join([*parts, "</svg>\n"])
+
+
+def plot(charts):
+    """Returns an SVG file with line charts. Each chart is a tuple of the arguments of `panel`."""
+    return grid([panel(*it) for it in charts], WIDTH, HEIGHT)

@@ -10,16 +10,25 @@ import re
 import sys
 from pathlib import Path
 
+import plot
+from comparison import DELIVERED, MEMORY, RATE, SERVER_CPU
 from rows import BASELINE, GROUPS, OURS, ROWS, values_of
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "e2e/bench/results.json"
 PAGE = ROOT / "docs/reference/performance.md"
+CHART = ROOT / "docs/images/performance.svg"
 COLUMNS = {OURS: "Measured", "grpc": "Pyramid, gRPC", "http": "Pyramid, HTTP", "kafka-synced": "Kafka, synced",
            "nats-synced": "NATS, synced", "kafka-default": "Kafka, default", "nats-default": "NATS, default",
            BASELINE: "Baseline", "baseline-grpc": "Baseline, gRPC", "baseline-http": "Baseline, HTTP"}
 # The page describes one commit, so the baseline is only in results.json.
 PUBLISHED = [it for it in COLUMNS if not it.startswith(BASELINE)]
+# The top of the page has these figures of the rows, and a chart of some of them for the systems that sync.
+SUMMARY = [("one", "p50"), ("fixed-200", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p99"]),
+           ("producers", RATE), ("producers", SERVER_CPU), ("highest", RATE), ("batches", RATE), ("batches", SERVER_CPU),
+           ("batches", MEMORY)]
+CHARTED = [("one", "p50"), ("fixed-3000", DELIVERED["p50"]), ("producers", RATE), ("batches", RATE)]
+SYNCED = ["grpc", "http", "kafka-synced", "nats-synced"]
 
 
 def markdown(titles, lines):
@@ -39,6 +48,25 @@ def table(results, rows, columns):
             if values := values_of(results, row, name):
                 lines.append(["", name, *(row.format(name, values.get(it)) for it in columns)])
     return markdown(["Workload", "Figure", *map(COLUMNS.get, columns)], lines)
+
+
+def cell(results, row, name, column):
+    return row.format(name, values_of(results, row, name).get(column)) or "no result"
+
+
+def summary(results):
+    columns = [it for it in PUBLISHED if it != OURS]
+    lines = ([ROWS[row].title, name, *(cell(results, ROWS[row], name, it) for it in columns)] for row, name in SUMMARY)
+    return markdown(["Workload", "Figure", *map(COLUMNS.get, columns)], lines)
+
+
+def chart(results):
+    def panel(row, name):
+        values = values_of(results, row, name)
+        bars = [(COLUMNS[it], values.get(it, 0), cell(results, row, name, it), it in ("grpc", "http")) for it in SYNCED]
+        return plot.bar_panel(row.title, f"{name}; {'higher' if row.is_rate(name) else 'lower'} is better", bars)
+
+    return plot.grid([panel(ROWS[row], name) for row, name in CHARTED], plot.BARS_WIDTH, plot.BARS_HEIGHT)
 
 
 def machine(results):
@@ -61,10 +89,10 @@ def warm_up(results):
 def files(results):
     """Returns the published files by path."""
     parts = {group: table(results, rows, PUBLISHED) for group, rows in GROUPS.items()}
-    parts |= {"machine": machine(results), "warm-up": warm_up(results)}
+    parts |= {"summary": summary(results), "machine": machine(results), "warm-up": warm_up(results)}
     page = re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts[it[2]]}\n\n{it[3]}",
                   PAGE.read_text(encoding="utf-8"))
-    return {PAGE: page, RESULTS: json.dumps(results, indent=1, ensure_ascii=False) + "\n"}
+    return {PAGE: page, CHART: chart(results), RESULTS: json.dumps(results, indent=1, ensure_ascii=False) + "\n"}
 
 
 def main():
