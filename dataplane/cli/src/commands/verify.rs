@@ -39,7 +39,8 @@ chunks that were shipped within the last archive interval, which is 2 s by defau
 It also lists the records that recoveries have left out, until they are discarded and deleted.
 
 --after-recovery shows four things as OPEN, UNKNOWN or DONE, each with its next step: the consumers,
-the producers, the volumes of the old Writer, and the abandoned records.
+the producers, the volumes of the old Writer, and the abandoned records. An old Writer whose epoch
+was discarded before it had handed in its records is DISCARDED.
 
 Exit codes:
   0   No problems were found

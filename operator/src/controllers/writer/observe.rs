@@ -545,9 +545,6 @@ impl LiveObjects {
                 .is_some_and(|it| elapsed(&it.start_time, self.read_at) >= QUORUM_LOSS_DELAY),
             approval: outage.and_then(|outage| approval(writer, &outage.token)),
             requested_leader: annotated(annotation::TRANSFER_LEADERSHIP).map(str::to_owned),
-            has_moved_here: status
-                .and_then(|status| status.recovery.as_ref())
-                .is_some_and(|it| it.ended_at_drain),
             is_feature_level_due: raise_time.is_some_and(|time| time.0 <= self.read_at),
             foreign_child: self.find_foreign_child(parent),
             kek: self.kek_state(writer),

@@ -57,8 +57,6 @@ pub(crate) struct ObservedState {
     pub(crate) approval: Option<Approval>,
     /// The Pod that an annotation asks to make the leader.
     pub(crate) requested_leader: Option<String>,
-    /// Whether the last recovery was a planned move, whose approval accepts no loss.
-    pub(crate) has_moved_here: bool,
     /// Whether the time for a rollback has passed.
     pub(crate) is_feature_level_due: bool,
     /// The first child object found that has the expected name but a different owner.
@@ -316,6 +314,11 @@ impl Slot {
         self.pod.as_ref().is_some_and(|pod| pod.is_ready)
     }
 
+    /// Returns whether the replica has last exited with records that it could not hand in.
+    pub(crate) fn has_kept_records(&self) -> bool {
+        self.pod.as_ref().is_some_and(|pod| pod.has_kept_records)
+    }
+
     /// Returns why the replica cannot run, unless it has shown since that it can.
     pub(crate) fn failure(&self) -> Option<PodFailure> {
         let has_started = self.info.as_ref().is_some_and(|info| !info.starting);
@@ -373,23 +376,36 @@ impl ObservedState {
             .filter(|(_, info)| !self.epoch.is_some_and(|own| are_siblings(own, info.epoch)))
     }
 
-    /// Returns the volumes of a replaced Writer that may have the only copy of records, and that the
-    /// user has not given up. After a planned move, that includes those whose replica cannot report.
-    pub(crate) fn kept_slots(&self, leader: &Leader<'_>) -> Vec<&Slot> {
-        let is_kept = |slot: &&Slot| {
-            let is_reported = slot.pod.as_ref().is_some_and(|pod| pod.has_kept_records);
-            let is_unknown = self.has_moved_here
-                && slot.ordinal < self.replicas
-                && matches!(
-                    slot.failure(),
-                    Some(PodFailure::Stranded | PodFailure::Damaged)
-                );
-            (is_reported || is_unknown)
+    /// Returns the volumes that may be those of a replaced Writer, and that the user has not given up.
+    ///
+    /// A recovery leaves one member, and no other joins while a volume is [kept](Self::kept_slots).
+    /// So once there are several, only a volume that reports records can be from an earlier epoch.
+    pub(crate) fn replaced_slots(&self, leader: &Leader<'_>) -> Vec<&Slot> {
+        let may_follow_recovery = leader.info.epoch != 0 && leader.members.len() == 1;
+        let is_replaced = |slot: &&Slot| {
+            (may_follow_recovery || slot.has_kept_records())
                 && self.is_stamped(slot)
                 && leader.member_in(slot).is_none()
                 && !slot.is_marked_for_replacement()
         };
-        self.slots.iter().filter(is_kept).collect()
+        self.slots.iter().filter(is_replaced).collect()
+    }
+
+    /// Returns the replaced volumes that may have the only copy of records. That is each one whose
+    /// replica has not shown otherwise, also if it cannot run.
+    pub(crate) fn kept_slots(&self, leader: &Leader<'_>) -> Vec<&Slot> {
+        // A replica that knows no voters has no log.
+        let has_no_old_log = |info: &pb::GetInfoResponse| {
+            !info.starting && (info.voters.is_empty() || info.epoch == leader.info.epoch)
+        };
+        let is_expendable = |slot: &Slot| {
+            slot.failure() == Some(PodFailure::Fenced)
+                || slot.is_empty()
+                || slot.info.as_ref().is_some_and(has_no_old_log)
+        };
+        let mut slots = self.replaced_slots(leader);
+        slots.retain(|slot| slot.has_kept_records() || !is_expendable(slot));
+        slots
     }
 
     /// Returns whether appends are stopped, and the drain token is still to come.

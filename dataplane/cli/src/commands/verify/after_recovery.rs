@@ -20,6 +20,8 @@ const PRINTED_DETAILS_MAX: usize = 20;
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum StepState {
     Done,
+    /// Nothing is left to do, but only because the user has given up records that may exist.
+    Discarded,
     Unknown,
     Open,
 }
@@ -59,13 +61,13 @@ impl Step {
 
     fn lines(&self) -> Vec<String> {
         let state = format!("{:?}", self.state).to_uppercase();
-        let mut lines = vec![format!("{state:<8} {}: {}", self.subject, self.message)];
+        let mut lines = vec![format!("{state:<9} {}: {}", self.subject, self.message)];
         let printed = self.details.iter().take(PRINTED_DETAILS_MAX).cloned();
         let rest = self.details.len().saturating_sub(PRINTED_DETAILS_MAX);
         let rest = (rest > 0).then(|| format!("{rest} more; --output json lists all"));
         let next = self.next_step.iter().map(|it| format!("next: {it}"));
         let indented = printed.chain(rest).chain(next);
-        lines.extend(indented.map(|it| format!("{:9}{}", "", escape_for_terminal(&it))));
+        lines.extend(indented.map(|it| format!("{:10}{}", "", escape_for_terminal(&it))));
         lines
     }
 }
@@ -96,7 +98,7 @@ pub(super) async fn run(
     Ok(match steps.iter().map(|it| it.state).max() {
         Some(StepState::Open) => EXIT_PROBLEMS,
         Some(StepState::Unknown) => EXIT_INCOMPLETE,
-        Some(StepState::Done) | None => 0,
+        Some(StepState::Done | StepState::Discarded) | None => 0,
     })
 }
 
@@ -170,9 +172,14 @@ fn old_writer(writer: &ReplacedWriter) -> Step {
         return Step::done(subject, message);
     }
     if writer.is_discarded {
-        let message =
-            format!("epoch {epoch} is discarded, which gives up what only its volumes have");
-        return Step::done(subject, message);
+        let message = format!(
+            "epoch {epoch} was discarded before it had handed in, so its volumes may have the only \
+             copy of acknowledged records; --read-only serves them"
+        );
+        return Step {
+            state: StepState::Discarded,
+            ..Step::done(subject, message)
+        };
     }
     let replicas = match writer.voter_count {
         Some(voters) => format!("only {} of its {voters} replicas", writer.receipt_count),
@@ -207,5 +214,27 @@ fn abandoned(epochs: &[AbandonedEpoch], writers: &[ReplacedWriter]) -> Step {
         Step::new(subject, StepState::Unknown, message, next)
     } else {
         Step::done(subject, "none are kept")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_writer_is_done_only_after_it_has_handed_in() {
+        let state = |is_discarded, receipt_count| {
+            let writer = ReplacedWriter {
+                epoch: 0,
+                is_discarded,
+                receipt_count,
+                voter_count: Some(3),
+            };
+            old_writer(&writer).state
+        };
+        assert_eq!(
+            [state(false, 1), state(true, 1), state(true, 2)],
+            [StepState::Unknown, StepState::Discarded, StepState::Done]
+        );
     }
 }

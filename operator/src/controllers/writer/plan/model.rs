@@ -81,6 +81,13 @@ fn run(replicas: usize, events: &[(ModelEvent, Option<ModelEvent>)]) -> ClusterM
     model
 }
 
+/// Returns the ordinal of the first volume that the Writer's status offers to give up.
+fn first_kept(model: &ClusterModel) -> usize {
+    let state = model.observe().expect("the Writer exists");
+    let leader = state.leader().expect("the Writer has a leader");
+    state.kept_slots(&leader)[0].ordinal
+}
+
 proptest! {
     // `PROPTEST_RNG_SEED` and `PROPTEST_CASES` search further.
     #![proptest_config(ProptestConfig {
@@ -99,11 +106,12 @@ proptest! {
     fn writer_converges_if_the_user_takes_the_advice(events in histories(all_events())) {
         let mut model = run(3, &events);
         let mut last = model.run_until_idle();
-        for _ in 0..8 {
+        for _ in 0..16 {
             let advice = match last {
                 Some(WriterAction::Stall(StallReason::QuorumLost)) if model.has_survivor() => ModelEvent::ApproveSurvivor,
                 Some(WriterAction::Stall(StallReason::QuorumLost)) => ModelEvent::ApproveRecovery,
                 Some(WriterAction::Stall(StallReason::VolumeDamaged { ordinal })) => ModelEvent::ApproveReplacement(ordinal),
+                Some(WriterAction::Stall(StallReason::KeptRecords)) => ModelEvent::ApproveReplacement(first_kept(&model)),
                 _ => break,
             };
             model.apply_event(advice);
@@ -197,7 +205,7 @@ fn shrinking_needs_neither_leaver() {
 }
 
 #[test]
-fn damaged_only_volume_is_deleted_after_the_recovery() {
+fn damaged_only_volume_outlasts_the_recovery_until_given_up() {
     let mut model = ClusterModel::new(1);
     steps_until_stable(&mut model);
     model.apply_event(ModelEvent::Damage(0));
@@ -206,11 +214,13 @@ fn damaged_only_volume_is_deleted_after_the_recovery() {
         Some(WriterAction::Stall(StallReason::QuorumLost))
     );
     model.apply_event(ModelEvent::ApproveRecovery);
-    let steps = steps_until_stable(&mut model).join(" ");
-    assert!(
-        steps.starts_with("Recover AnnotateClaim RecordEpoch DeleteClaim "),
-        "{steps}"
+    assert_eq!(
+        model.run_until_idle(),
+        Some(WriterAction::Stall(StallReason::KeptRecords))
     );
+    model.apply_event(ModelEvent::ApproveReplacement(0));
+    let steps = steps_until_stable(&mut model).join(" ");
+    assert!(steps.starts_with("DeleteClaim "), "{steps}");
 }
 
 /// The loss of the key is detected even if the Writer is deleted immediately after bootstrap.

@@ -6,8 +6,8 @@
 //!
 //! * Without a confirmed leader, no member changes and no volume is deleted.
 //! * A voter's volume is deleted only if the user has approved it and the other voters can do
-//!   without it. Any other volume is deleted only if the leader's members prove it unused, and its
-//!   replica has not reported records that it could not hand in.
+//!   without it. Any other volume is deleted only if the leader's members prove it unused. After
+//!   a recovery, its replica must also have handed in its records.
 //! * At most one healthy voter is stopped at a time, and the leader hands over first.
 
 use std::collections::BTreeSet;
@@ -25,7 +25,10 @@ use crate::controllers::writer::state::{
 pub(super) fn scale(state: &ObservedState) -> Scale {
     let covering = |ordinal: Option<usize>| ordinal.map_or(0, |it| it + 1).max(state.replicas);
     if let Some(leader) = state.confirmed_leader().filter(is_membership_known) {
-        let pods = covering(leader.members.iter().filter_map(Member::ordinal).max());
+        let members = leader.members.iter().filter_map(Member::ordinal);
+        // The replica of a replaced volume needs its Pod to hand in, and to report that it has.
+        let replaced = state.replaced_slots(&leader);
+        let pods = covering(members.chain(replaced.iter().map(|it| it.ordinal)).max());
         return Scale {
             pods,
             voters: leader.voters().count(),
@@ -121,9 +124,14 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
     {
         return step;
     }
-    // A change of the members could remove the Pod that reports these records.
-    if !state.kept_slots(&leader).is_empty() {
-        return WriterAction::Stall(StallReason::KeptRecords);
+    // Once another member has joined, the volumes of the replaced Writer would not be recognized.
+    let kept = state.kept_slots(&leader);
+    if !kept.is_empty() && !matches!(change, Step::SetAddress(_)) {
+        if kept.iter().any(|slot| slot.failure().is_some()) {
+            return WriterAction::Stall(StallReason::KeptRecords);
+        }
+        let text = "the replicas of the replaced Writer have not handed in their records yet";
+        return WriterAction::Wait(WaitReason::Members(text.to_owned()));
     }
     let waiting = match change {
         Step::Done => None,
@@ -395,6 +403,7 @@ fn delete_unused_volume(
     // If a voter has moved into the slot of a missing one, that one may be in any slot.
     let ordinals: BTreeSet<_> = leader.voters().map(Member::ordinal).collect();
     let are_voters_located = ordinals.len() == leader.voters().count();
+    let replaced = state.replaced_slots(leader);
     let kept = state.kept_slots(leader);
     let is_unused = |slot: &&Slot| {
         let member = leader.member_in(slot);
@@ -405,7 +414,8 @@ fn delete_unused_volume(
             return false;
         }
         let is_new = slot.stamp().is_none() && slot.claim.as_ref().is_some_and(|it| it.is_from_set);
-        if slot.ordinal >= pods {
+        let is_replaced = replaced.iter().any(|it| it.ordinal == slot.ordinal);
+        if slot.ordinal >= pods || (is_replaced && slot.ordinal >= state.replicas) {
             return are_voters_located && (state.is_stamped(slot) || is_new);
         }
         // A replica that is starting may be the result of a recovery that the leader has missed.

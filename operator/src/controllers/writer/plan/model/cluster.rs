@@ -336,7 +336,6 @@ impl ClusterModel {
             is_outage_long: writer.has_outage,
             approval: writer.approval,
             requested_leader: None,
-            has_moved_here: false,
             is_feature_level_due: false,
             foreign_child: set
                 .filter(|set| set.owner != writer.uid)

@@ -487,37 +487,54 @@ fn writer_that_moved_away_returns_without_its_drain() {
     );
 }
 
+/// Returns a Writer that was recovered in slot 0. Slot 1 has an old volume, and slot 2 an empty one.
+fn after_recovery(replicas: usize, change_old: fn(&mut Deployment)) -> ObservedState {
+    let mut three = Deployment::new(3);
+    three.writer.status.as_mut().unwrap().epoch = Some(1);
+    *three.info(0) = fixture::info(0, 1);
+    three.info(0).epoch = 1;
+    three.info(0).next_node_id = 4;
+    change_old(&mut three);
+    three.wipe(2);
+    let mut state = three.observe();
+    state.replicas = replicas;
+    state.slots[2].claim = None;
+    state
+}
+
 #[test]
 fn volume_with_kept_records_is_deleted_only_on_approval() {
-    let after_recovery = |exit_code| {
-        let mut three = Deployment::new(3);
-        *three.info(0) = fixture::info(0, 1);
-        three.crash(1, exit_code);
-        three.wipe(2);
-        three.observe()
-    };
-    let delete = WriterAction::DeleteClaim { ordinal: 1 };
-    assert_eq!(plan_applied(after_recovery(83)), delete);
-    let mut kept = after_recovery(85);
-    assert_eq!(
-        plan_applied(kept.clone()),
-        WriterAction::Stall(StallReason::KeptRecords)
-    );
-    let claim = kept.slots[1].claim.as_mut().unwrap();
-    claim.is_replacement_approved = true;
-    assert_eq!(plan_applied(kept), delete);
+    let failures: [fn(&mut Deployment); 3] = [
+        |three| three.crash(1, 85),
+        |three| three.crash(1, 81),
+        |three| three.strand(1),
+    ];
+    for replicas in [1, 3] {
+        for failure in failures {
+            let mut kept = after_recovery(replicas, failure);
+            assert_eq!(
+                plan_applied(kept.clone()),
+                WriterAction::Stall(StallReason::KeptRecords)
+            );
+            let claim = kept.slots[1].claim.as_mut().unwrap();
+            claim.is_replacement_approved = true;
+            assert_eq!(plan_applied(kept), WriterAction::DeleteClaim { ordinal: 1 });
+        }
+    }
+}
 
-    // A replica that cannot run reports nothing, and a planned move has accepted no loss.
-    let after_move = |exit_code| ObservedState {
-        has_moved_here: true,
-        ..after_recovery(exit_code)
-    };
-    assert_eq!(plan_applied(after_recovery(81)), delete);
-    assert_eq!(plan_applied(after_move(83)), delete);
-    assert_eq!(
-        plan_applied(after_move(81)),
-        WriterAction::Stall(StallReason::KeptRecords)
-    );
+#[test]
+fn old_replica_keeps_its_pod_and_volume_until_it_has_handed_in() {
+    let delete = WriterAction::DeleteClaim { ordinal: 1 };
+    for replicas in [1, 3] {
+        let running = after_recovery(replicas, |_| ());
+        assert_eq!(pods(&running), replicas.max(2));
+        assert!(is_waiting(&plan_applied(running)));
+        let handed_in = after_recovery(replicas, |three| three.crash(1, 83));
+        assert_eq!(plan_applied(handed_in), delete);
+        let former_member = after_recovery(replicas, |three| three.info(1).epoch = 1);
+        assert_eq!(plan_applied(former_member), delete);
+    }
 }
 
 #[test]
