@@ -196,6 +196,7 @@ class PostgreSQL:
         self.admin.query("CREATE ROLE app LOGIN")
 
     def start(self, data):
+        self.data = data
         self.process = self.test.start(program("postgres"), "-D", data, "-h", HOST, "-p", str(self.port), "-k", "", user=SERVER_USER)
         self.test.addCleanup(self.crash)
         self.test.wait_started(self.process, lambda: psycopg.pq.PGconn.ping(self.admin.url.encode()) == psycopg.pq.Ping.OK)
@@ -220,7 +221,30 @@ class PostgreSQL:
         """Crashes the server, and promotes the standby at the same address."""
         self.crash()
         self.start(standby)
+        self.promote()
+
+    def promote(self):
         self.test.assertTrue(self.admin.value(f"SELECT pg_promote(wait_seconds => {harness.DEADLINE_SECONDS})"))
+
+
+class StreamingStandby(PostgreSQL):
+    """A running standby with a port of its own, which follows a primary asynchronously."""
+
+    def __init__(self, primary):
+        self.test = primary.test
+        self.primary = primary
+        self.port = next(PORTS)
+        self.admin = PostgreSQLDatabase(self, "postgres", role="postgres")
+        data = primary.lagging_standby()
+        (data / "postgresql.auto.conf").write_text(f"primary_conninfo = '{primary.admin.url}'\n")
+        self.start(data)
+
+    def fall_behind(self):
+        """Receives all commits until now, and no later ones."""
+        end = self.primary.admin.value("SELECT pg_current_wal_flush_lsn()::text")
+        self.test.until("the standby has caught up", lambda: self.admin.value("SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn", [end]))
+        self.admin.run_script("ALTER SYSTEM SET primary_conninfo = ''; SELECT pg_reload_conf()")
+        self.test.until("the replication has ended", lambda: not self.admin.query("SELECT 1 FROM pg_stat_wal_receiver"))
 
 
 class Database:
@@ -267,8 +291,13 @@ class PgBouncer:
 
     def __init__(self, test, server):
         self.port = next(PORTS)
-        directory = test.server_directory()
-        (directory / "pgbouncer.ini").write_text("\n".join([
+        self.settings = test.server_directory() / "pgbouncer.ini"
+        self.configure(server)
+        self.process = test.start(program("pgbouncer"), self.settings, user=SERVER_USER)
+        test.wait_started(self.process, lambda: is_listening(self.port))
+
+    def configure(self, server):
+        self.settings.write_text("\n".join([
             "[databases]",
             f"* = host={HOST} port={server.port} user=app",
             "[pgbouncer]",
@@ -278,8 +307,11 @@ class PgBouncer:
             "auth_type = any",
             "pool_mode = transaction",
         ]))
-        process = test.start(program("pgbouncer"), directory / "pgbouncer.ini", user=SERVER_USER)
-        test.wait_started(process, lambda: is_listening(self.port))
+
+    def switch_to(self, server):
+        """Sends new transactions to another server, and keeps the connections of the clients."""
+        self.configure(server)
+        self.process.send_signal(signal.SIGHUP)
 
     def database(self, name="shop"):
         return PostgreSQLDatabase(self, name)

@@ -1,0 +1,163 @@
+"""A Writer with the stream `orders`, a database with an outbox, and the pushers that send it."""
+
+import json
+import re
+import shutil
+
+import httpx
+
+from fixtures import HOST, PORTS, PostgreSQL, TestCase
+
+CANNOT_SEND = "the outbox cannot send"
+SAMPLE = re.compile(r'(?m)^pyramid_pusher_outbox_(\w+)\{(.*)\} (\S+)$')
+
+
+class Pusher:
+    """A pusher without subscriptions. `url` is None if the flags name the database."""
+
+    def __init__(self, test, url, *flags, streams="orders", node=None, tls=".pyramid/tls/pusher", **options):
+        self.test = test
+        self.local_port = next(PORTS)
+        self.ops = f"{node.address if node else HOST}:{next(PORTS)}"
+        self.log = test.directory / f"pusher-{self.local_port}.log"
+        with open(self.log, "w") as log:
+            self.process = (node or test).start(
+                "pyramid-pusher", f"--writer={HOST}:7400", f"--tls={tls}", f"--store-dir={test.directory}/.pyramid/objects",
+                f"--local-listen=127.0.0.1:{self.local_port}", f"--ops-listen={self.ops}", "--log-format=json",
+                f"--outbox={streams}", *([f"--outbox-url={url}"] if url else []), *flags, stderr=log, **options)
+
+    def kill(self):
+        self.assert_running()
+        self.process.kill()
+        self.process.wait()
+
+    def assert_running(self):
+        self.test.assertIsNone(self.process.poll(), f"the pusher has exited\n{self.log.read_text()[-3000:]}")
+
+    def events(self, message):
+        """Returns the log lines with this message."""
+        self.assert_running()
+        complete_lines = self.log.read_text().split("\n")[:-1]
+        return [it for it in map(json.loads, complete_lines) if it["message"] == message]
+
+    def wait_logged(self, message, **fields):
+        def matching():
+            return [it for it in self.events(message) if fields.items() <= it.items()]
+
+        return self.test.until(f"the pusher logs {message!r} with {fields}", matching)[-1]
+
+    def metrics(self, stream="orders"):
+        """Returns the outbox's gauges of a stream by the end of their names. That of `error` is its reason."""
+        self.assert_running()
+        try:
+            text = self.test.api.get(f"http://{self.ops}/metrics").text
+        except httpx.ConnectError:
+            return {}
+        gauges = {}
+        for name, labels, value in SAMPLE.findall(text):
+            labels = dict(re.findall(r'(\w+)="(.*?)"', labels))
+            if labels["stream"] == stream:
+                gauges[name] = labels.get("reason", float(value))
+        return gauges
+
+    def wait_error(self, reason, stream="orders"):
+        """Waits until both the metrics and the log report the reason. Returns the logged error."""
+        self.test.until(f"the pusher reports {reason}", lambda: self.metrics(stream).get("error") == reason)
+        return self.wait_logged(CANNOT_SEND, reason=reason)["error"]
+
+    def wait_idle(self, stream="orders"):
+        idle = {"unsent_rows": 0, "oldest_unsent_age_seconds": 0, "paused": 0}
+        self.test.until(f"the pusher reports that {stream} is sent", lambda: self.metrics(stream) == idle)
+
+
+class DatabaseTest(TestCase):
+    """Has `self.server`, and on it `self.db` with Pyramid's migration."""
+
+    def setUp(self):
+        super().setUp()
+        self.server = PostgreSQL(self)
+        self.db = self.create_database("shop")
+
+    def create_database(self, name):
+        db = self.server.create_database(name)
+        db.migrate()
+        return db
+
+    def publish(self, *values, stream="orders", key="customer-17", db=None):
+        """Publishes the values in one transaction. Returns their marks."""
+        rows = (db or self.db).query("SELECT pyramid_publish(%s, %s, value)::text FROM unnest(%s::text[]) value", [stream, key, list(values)])
+        return [mark for (mark,) in rows]
+
+
+class OutboxTest(DatabaseTest):
+    """Also has a Writer, which archives its log only in `archive`. A recovery loses everything after that."""
+
+    archive_interval = "10m"
+
+    def setUp(self):
+        self.pushers = []
+        super().setUp()
+        self.start_writer()
+        self.pyramid("stream", "create", "orders")
+
+    def logged(self):
+        return "\n".join([super().logged()[-1000:], *(it.log.read_text()[-1000:] for it in self.pushers[-2:])])
+
+    def start_writer(self):
+        self.writer = self.start_dev_for_nodes(f"--archive-interval={self.archive_interval}")
+
+    def archive(self):
+        self.pyramid("drain")
+        self.pyramid("drain", "--undo")
+
+    def recover_writer(self, *flags):
+        self.writer.kill()
+        self.writer.wait()
+        (self.directory / ".pyramid/identity").unlink()
+        for name in ["wal", "checkpoint"]:
+            shutil.rmtree(self.directory / ".pyramid" / name, ignore_errors=True)
+        self.pyramid("recover", "--take-over", "--allow-loss", "--segment-bytes=16MiB", *flags)
+        self.start_writer()
+
+    def url(self, db):
+        """Returns the URL at which pushers reach a database."""
+        return db.url
+
+    def start_pusher(self, *flags, db=None, **options):
+        """Takes the options of `Pusher`. Its `url` defaults to that of `db`, or else of `self.db`."""
+        url = options.pop("url") if "url" in options else self.url(db or self.db)
+        self.pushers.append(Pusher(self, url, *flags, **options))
+        return self.pushers[-1]
+
+    def cursor(self, stream="orders", name="outbox"):
+        cursors = map(json.loads, self.pyramid("stream", "cursor", "ls", stream, "--output=json").splitlines())
+        return next((it["value"] for it in cursors if it["name"] == name), "")
+
+    def wait_sent(self, stream="orders", db=None):
+        """Waits until no row waits and the cursor names the last batch. It does not trust a pusher's report."""
+        def is_sent():
+            [(is_waiting, last_batch, cursor_name)] = (db or self.db).query("""
+                SELECT EXISTS (SELECT FROM pyramid_outbox WHERE stream = %(stream)s AND batch IS NULL),
+                       (SELECT name FROM pyramid_outbox_batches WHERE stream = %(stream)s AND number > 0 ORDER BY number DESC LIMIT 1),
+                       cursor
+                FROM pyramid_outbox_settings""", {"stream": stream})
+            return not is_waiting and self.cursor(stream, cursor_name) == (last_batch or "")
+
+        self.until(f"the rows of {stream} are sent", is_sent)
+
+    def send(self, *values):
+        """Publishes the values, and runs a pusher until the stream has all rows."""
+        self.publish(*values)
+        pusher = self.start_pusher()
+        self.wait_sent()
+        pusher.wait_idle()
+        pusher.kill()
+
+    def end(self, stream="orders"):
+        return self.api.get(f"/streams/{stream}").json()["next_offset"]
+
+    def wait_for_records(self, count, stream="orders"):
+        self.until(f"{stream} has {count} records", lambda: self.end(stream) >= count)
+
+    def assert_stream(self, *values, stream="orders"):
+        self.assertEqual([it["value"] for it in self.records(stream)], list(values))
