@@ -268,7 +268,7 @@ kafka-test: $(if $(BIN),,build) $(PYTHON) $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM) $(
 		'ip link set lo up && $(PYTHON)/bin/python -B -m unittest -v $(TESTS:%=-k %) test_producers test_debezium test_kafka test_round_trips'
 
 # MYSQL=DIRECTORY uses the installation of MySQL in that directory instead of MariaDB.
-databases-test: build examples-all migration-tools ## test the samples and recipes on real databases, under faults; TESTS="java outbox" selects tests
+databases-test: build examples-all migration-tools ## test the outbox, the samples and the recipes on real databases, under faults; TESTS="java outbox" selects tests
 	PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=$(CURDIR)/e2e/tests/http MYSQL=$(abspath $(MYSQL)) \
 		$(PYTHON)/bin/python -B e2e/tests/databases/run.py $(TESTS)
 

@@ -125,6 +125,15 @@ async fn readme_works_as_documented() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn published_rows_reach_a_consumer_once() {
+    if network::isolate().await.unwrap() {
+        let dir = TestDir::new().unwrap();
+        let server = Postgresql::start(&dir).await.unwrap();
+        run_python("test_publish", &server.url).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn recipes_are_exact_across_kills() {
     if network::isolate().await.unwrap() {
         let dir = TestDir::new().unwrap();
