@@ -8,8 +8,14 @@ pub const SUBSCRIPTIONS: &str = "pyramid.dev/subscriptions";
 pub const APPEND: &str = "pyramid.dev/append";
 /// Pod annotation that injects a pusher with a port for Kafka producers. The value is [`TRUE`].
 pub const KAFKA: &str = "pyramid.dev/kafka";
+/// Pod annotation that injects a pusher which sends the rows of a PostgreSQL outbox. The value is a
+/// comma-separated list of Streams (`name` or `namespace/name`). It requires [`OUTBOX_SECRET`].
+pub const OUTBOX: &str = "pyramid.dev/outbox";
+/// Pod annotation that names the Secret with the key `uri` of the outbox's database. The key
+/// `ca.crt` is in the same Secret, or in a second one that follows after a comma.
+pub const OUTBOX_SECRET: &str = "pyramid.dev/outbox-secret";
 /// The Pod annotations of which each requests a pusher. The chart's match conditions repeat them.
-pub const PUSHER_REQUESTS: [&str; 3] = [SUBSCRIPTIONS, APPEND, KAFKA];
+pub const PUSHER_REQUESTS: [&str; 4] = [SUBSCRIPTIONS, APPEND, KAFKA, OUTBOX];
 /// Pod annotation that disables injection if it is [`FALSE`].
 pub const INJECT: &str = "pyramid.dev/inject";
 /// Pod annotation that selects when the pusher is ready: `Local`, `Handler`, `Connected` or

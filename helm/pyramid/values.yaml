@@ -157,7 +157,7 @@ defaultWriter:
   # serves the whole cluster, so the chart sets allowedStreams to {from: All} unless you set it.
   spec: {}
 
-# Pusher injection for Pods annotated with pyramid.dev/subscriptions, pyramid.dev/append or pyramid.dev/kafka.
+# Pusher injection for Pods annotated with pyramid.dev/subscriptions, pyramid.dev/append, pyramid.dev/outbox or pyramid.dev/kafka.
 injector:
   # Install the webhook that injects pushers.
   enabled: true

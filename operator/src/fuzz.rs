@@ -27,7 +27,7 @@ pub type FuzzTarget = fn(&[u8]);
 pub const TARGETS: [(&str, FuzzTarget); 2] = [("review", review), ("annotations", annotations)];
 
 /// The injection annotations, in the order of the input lines.
-const ANNOTATIONS: [&str; 9] = [
+const ANNOTATIONS: [&str; 11] = [
     annotation::SUBSCRIPTIONS,
     annotation::APPEND,
     annotation::INJECT,
@@ -37,6 +37,8 @@ const ANNOTATIONS: [&str; 9] = [
     annotation::PUSHER_MEMORY_REQUEST,
     annotation::PUSHER_MEMORY_LIMIT,
     annotation::KAFKA,
+    annotation::OUTBOX,
+    annotation::OUTBOX_SECRET,
 ];
 
 /// A cache that contains only the Subscription `orders`.

@@ -109,6 +109,7 @@ The match conditions for Pods that request a pusher, shared by the webhook and t
     has(object.metadata.annotations) &&
     ('pyramid.dev/subscriptions' in object.metadata.annotations ||
     'pyramid.dev/append' in object.metadata.annotations ||
+    'pyramid.dev/outbox' in object.metadata.annotations ||
     'pyramid.dev/kafka' in object.metadata.annotations)
 - name: not-opted-out
   expression: >-

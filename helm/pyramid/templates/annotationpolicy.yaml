@@ -24,6 +24,7 @@ spec:
         has(object.metadata.annotations) &&
         !('pyramid.dev/subscriptions' in object.metadata.annotations) &&
         !('pyramid.dev/append' in object.metadata.annotations) &&
+        !('pyramid.dev/outbox' in object.metadata.annotations) &&
         !('pyramid.dev/kafka' in object.metadata.annotations)
   validations:
     - expression: >-
@@ -31,7 +32,7 @@ spec:
         name.startsWith('pyramid.dev/') && name != 'pyramid.dev/inject')
       message: >-
         the pod has pyramid.dev annotations but gets no pusher: only pyramid.dev/subscriptions,
-        pyramid.dev/append and pyramid.dev/kafka request one
+        pyramid.dev/append, pyramid.dev/outbox and pyramid.dev/kafka request one
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

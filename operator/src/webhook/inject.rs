@@ -95,6 +95,9 @@ pub(crate) fn inject(
         InjectionMode::OptOut => return Ok(InjectionOutcome::OptedOut.without_warnings()),
         InjectionMode::Inject(requested) => requested,
     };
+    if let Some(outbox) = &requested.outbox {
+        outbox.check_unique_in(namespace)?;
+    }
     let mut warnings = requested
         .unknown_annotations
         .iter()

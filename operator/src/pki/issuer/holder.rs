@@ -412,6 +412,7 @@ mod tests {
             "pyramid.dev/subscriptions",
             "pyramid.dev/append",
             "pyramid.dev/kafka",
+            "pyramid.dev/outbox",
         ] {
             assert_eq!(
                 grant_for(Some(&pod(&[name]))),

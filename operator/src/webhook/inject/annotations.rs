@@ -3,22 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_crds::annotation::{
-    APPEND, FALSE, HEADERS_SECRET, INJECT, INJECTED_BY, KAFKA, PUSHER_CPU_LIMIT as CPU_LIMIT,
-    PUSHER_CPU_REQUEST as CPU_REQUEST, PUSHER_MEMORY_LIMIT as MEMORY_LIMIT,
-    PUSHER_MEMORY_REQUEST as MEMORY_REQUEST, PUSHER_REQUESTS, READINESS, SUBSCRIPTIONS, TRUE,
+    APPEND, FALSE, HEADERS_SECRET, INJECT, INJECTED_BY, KAFKA, OUTBOX, OUTBOX_SECRET,
+    PUSHER_CPU_LIMIT as CPU_LIMIT, PUSHER_CPU_REQUEST as CPU_REQUEST,
+    PUSHER_MEMORY_LIMIT as MEMORY_LIMIT, PUSHER_MEMORY_REQUEST as MEMORY_REQUEST, PUSHER_REQUESTS,
+    READINESS, SUBSCRIPTIONS, TRUE,
 };
 use pyramid_crds::quantity::Quantity;
 use strsim::levenshtein;
 
-use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, SUBSCRIPTIONS_MAX};
+use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, OUTBOX_STREAMS_MAX, SUBSCRIPTIONS_MAX};
 
 /// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";
 /// The annotations that users may set.
-pub(super) const KNOWN_ANNOTATIONS: [&str; 10] = [
+pub(super) const KNOWN_ANNOTATIONS: [&str; 12] = [
     SUBSCRIPTIONS,
     APPEND,
     KAFKA,
+    OUTBOX,
+    OUTBOX_SECRET,
     INJECT,
     READINESS,
     HEADERS_SECRET,
@@ -48,7 +51,8 @@ pub(super) enum InjectionMode {
     Inject(InjectionRequest),
 }
 
-/// A validated request for a pusher, with at least a Subscription, a Stream or the Kafka port.
+/// A validated request for a pusher, with at least a Subscription, a Stream, an outbox or the
+/// Kafka port.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct InjectionRequest {
     /// The unique Subscription names in the Pod's namespace, in annotation order.
@@ -57,6 +61,7 @@ pub(super) struct InjectionRequest {
     pub(super) append: Vec<String>,
     /// Whether the pusher serves Kafka producers.
     pub(super) kafka: bool,
+    pub(super) outbox: Option<OutboxRequest>,
     pub(super) readiness: Readiness,
     /// The Secret with the headers of HTTP requests, in the Pod's namespace.
     pub(super) headers_secret: Option<String>,
@@ -64,6 +69,17 @@ pub(super) struct InjectionRequest {
     pub(super) memory: ResourceOverride,
     /// Up to [`UNKNOWN_WARNINGS_MAX`] unknown annotations with the Pyramid prefix.
     pub(super) unknown_annotations: Vec<String>,
+}
+
+/// The outbox that the pusher sends. Its Secrets are in the Pod's namespace.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct OutboxRequest {
+    /// At least one Stream, as `name` or `namespace/name`.
+    pub(super) streams: Vec<String>,
+    /// The Secret with the key `uri`.
+    pub(super) secret: String,
+    /// The Secret with the key `ca.crt`, if that is another one.
+    pub(super) ca_secret: Option<String>,
 }
 
 /// The condition under which the pusher reports ready.
@@ -131,6 +147,7 @@ impl InjectionRequest {
             subscriptions: read_subscriptions(subscriptions.unwrap_or_default())?,
             append: read_append(append.unwrap_or_default())?,
             kafka: value(KAFKA).map_or(Ok(false), read_kafka)?,
+            outbox: read_outbox(value(OUTBOX), value(OUTBOX_SECRET))?,
             readiness: value(READINESS).map_or(Ok(Readiness::default()), read_readiness)?,
             headers_secret: value(HEADERS_SECRET).map(read_secret_name).transpose()?,
             cpu: ResourceOverride {
@@ -154,10 +171,25 @@ impl InjectionRequest {
                 .map(|name| (*name).to_owned())
                 .collect(),
         };
-        if requested.subscriptions.is_empty() && requested.append.is_empty() && !requested.kafka {
+        let appends = !requested.append.is_empty() || requested.kafka || requested.outbox.is_some();
+        if requested.subscriptions.is_empty() && !appends {
             return Err(InjectionRefusal::EmptyAnnotations);
         }
         Ok(InjectionMode::Inject(requested))
+    }
+}
+
+impl OutboxRequest {
+    /// Refuses a Stream that is listed both with and without the Pod's namespace. Its rows would
+    /// form two chains that compete for one cursor.
+    pub(super) fn check_unique_in(&self, namespace: &str) -> Result<(), InjectionRefusal> {
+        let prefix = format!("{namespace}/");
+        let names: Vec<&str> = self
+            .streams
+            .iter()
+            .map(|name| name.strip_prefix(&prefix).unwrap_or(name))
+            .collect();
+        check_unique(OUTBOX, &names)
     }
 }
 
@@ -209,18 +241,67 @@ fn read_append(text: &str) -> Result<Vec<String>, InjectionRefusal> {
     if names == ["*"] {
         return Ok(vec!["*".to_owned()]);
     }
-    let stream_problem = |text: &str| match text.split_once('/') {
-        Some((namespace, _)) if namespace.contains('.') => Some("has a dot in its namespace"),
-        Some((namespace, name)) => name_error(namespace).or_else(|| name_error(name)),
-        None => name_error(text),
-    };
     let hint = "use a comma-separated list of Streams (name or namespace/name), or just \"*\"";
-    check_names(APPEND, &names, stream_problem, hint)?;
+    check_names(APPEND, &names, stream_error, hint)?;
     check_unique(APPEND, &names)?;
     if names.len() > APPEND_STREAMS_MAX {
         return Err(InjectionRefusal::TooManyAppends { count: names.len() });
     }
     Ok(names.into_iter().map(str::to_owned).collect())
+}
+
+fn read_outbox(
+    streams: Option<&str>,
+    secrets: Option<&str>,
+) -> Result<Option<OutboxRequest>, InjectionRefusal> {
+    let (streams, secrets) = match (streams, secrets) {
+        (None, None) => return Ok(None),
+        (Some(streams), Some(secrets)) => (streams, secrets),
+        (Some(_), None) => return Err(InjectionRefusal::OutboxWithoutSecret),
+        (None, Some(_)) => return Err(InjectionRefusal::SecretWithoutOutbox),
+    };
+    let streams = read_outbox_streams(streams)?;
+    let hint = "name the Secret with the key uri, and after a comma the one with ca.crt if that is \
+                another";
+    check_not_a_url(OUTBOX_SECRET, secrets, hint)?;
+    let names = split_list(secrets);
+    check_names(OUTBOX_SECRET, &names, name_error, hint)?;
+    let (secret, ca_secret) = match names.as_slice() {
+        [secret] => (secret, None),
+        [secret, ca_secret] => (secret, Some(ca_secret)),
+        _ => return Err(refusal(OUTBOX_SECRET, secrets, hint)),
+    };
+    Ok(Some(OutboxRequest {
+        streams,
+        secret: (*secret).to_owned(),
+        ca_secret: ca_secret.map(|name| (*name).to_owned()),
+    }))
+}
+
+fn read_outbox_streams(text: &str) -> Result<Vec<String>, InjectionRefusal> {
+    let hint = "use a comma-separated list of Streams (name or namespace/name), without wildcards";
+    check_not_a_url(OUTBOX, text, hint)?;
+    let names = split_list(text);
+    if names.is_empty() {
+        return Err(refusal(OUTBOX, text, hint));
+    }
+    check_names(OUTBOX, &names, stream_error, hint)?;
+    if names.len() > OUTBOX_STREAMS_MAX {
+        return Err(InjectionRefusal::TooManyOutboxStreams { count: names.len() });
+    }
+    Ok(names.into_iter().map(str::to_owned).collect())
+}
+
+/// Refuses a database's URL without quoting it, because refusals end up in events.
+fn check_not_a_url(
+    annotation: &'static str,
+    text: &str,
+    hint: &'static str,
+) -> Result<(), InjectionRefusal> {
+    if text.contains([':', '=', '@']) {
+        return Err(InjectionRefusal::ConnectionString { annotation, hint });
+    }
+    Ok(())
 }
 
 fn check_unique(annotation: &'static str, names: &[&str]) -> Result<(), InjectionRefusal> {
@@ -252,6 +333,15 @@ fn check_names(
         }
     }
     Ok(())
+}
+
+/// Returns why `text` is neither `name` nor `namespace/name`.
+fn stream_error(text: &str) -> Option<&'static str> {
+    match text.split_once('/') {
+        Some((namespace, _)) if namespace.contains('.') => Some("has a dot in its namespace"),
+        Some((namespace, name)) => name_error(namespace).or_else(|| name_error(name)),
+        None => name_error(text),
+    }
 }
 
 /// Returns why `name` is not a valid object name, which consists of dot-separated DNS labels.
@@ -744,7 +834,7 @@ mod tests {
             );
         }
         let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
-             subscriptions, append, kafka, inject, readiness, headers-secret, \
+             subscriptions, append, kafka, outbox, outbox-secret, inject, readiness, headers-secret, \
              pusher-cpu-request, pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
         assert_eq!(unknown_annotation_warning("pyramid.dev/appendwxyz"), all);
     }

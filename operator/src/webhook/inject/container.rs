@@ -9,7 +9,7 @@ use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::annotations::{InjectionRequest, ResourceOverride};
+use super::annotations::{InjectionRequest, OutboxRequest, ResourceOverride};
 use super::refusal::{APPEND_PORT, InjectionRefusal, KAFKA_PORT, OPS_PORT, PUSHER_CONTAINER};
 use crate::settings;
 
@@ -26,13 +26,17 @@ const NO_TOKEN_VOLUME: &str = "pyramid-no-token";
 /// The Secret with request headers, if the Pod names one.
 const HEADERS_VOLUME: &str = "pyramid-headers";
 const HEADERS_DIR: &str = "/var/run/pyramid/headers";
+/// The URL and the CA of the outbox's database, if the Pod has an outbox.
+const OUTBOX_VOLUME: &str = "pyramid-outbox";
+const OUTBOX_DIR: &str = "/var/run/pyramid/outbox";
 /// The names of the injected volumes.
-pub(super) const VOLUMES: [&str; 5] = [
+pub(super) const VOLUMES: [&str; 6] = [
     BOOTSTRAP_VOLUME,
     TOKEN_VOLUME,
     IDENTITY_VOLUME,
     NO_TOKEN_VOLUME,
     HEADERS_VOLUME,
+    OUTBOX_VOLUME,
 ];
 /// The injected volumes that are local to the node. Their content is not needed after the Pod
 /// exits.
@@ -177,6 +181,9 @@ fn mounts(requested: &InjectionRequest) -> Vec<Value> {
     if requested.headers_secret.is_some() {
         mounts.push(read_only(HEADERS_VOLUME, HEADERS_DIR));
     }
+    if requested.outbox.is_some() {
+        mounts.push(read_only(OUTBOX_VOLUME, OUTBOX_DIR));
+    }
     mounts
 }
 
@@ -192,6 +199,7 @@ fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec
         field("PYRAMID_POD_UID", "metadata.uid"),
     ];
     let list = |names: &[String]| (!names.is_empty()).then(|| names.join(","));
+    let outbox = requested.outbox.as_ref();
     let values = [
         ("PYRAMID_SUBSCRIPTIONS", list(&requested.subscriptions)),
         ("PYRAMID_APPEND_STREAMS", list(&requested.append)),
@@ -210,6 +218,8 @@ fn env(requested: &InjectionRequest, grace_seconds: u64, log_level: &str) -> Vec
                 .as_ref()
                 .map(|_| HEADERS_DIR.to_owned()),
         ),
+        ("PYRAMID_OUTBOX", outbox.map(|it| it.streams.join(","))),
+        ("PYRAMID_OUTBOX_DIR", outbox.map(|_| OUTBOX_DIR.to_owned())),
         ("PYRAMID_OPS_LISTEN", Some(format!("[::]:{OPS_PORT}"))),
         ("PYRAMID_GRACE_SECONDS", Some(grace_seconds.to_string())),
         (
@@ -297,5 +307,20 @@ pub(super) fn volumes(requested: &InjectionRequest) -> Vec<Value> {
     if let Some(name) = &requested.headers_secret {
         volumes.push(json!({ "name": HEADERS_VOLUME, "secret": { "secretName": name } }));
     }
+    volumes.extend(requested.outbox.as_ref().map(outbox_volume));
     volumes
+}
+
+/// Projects only two keys, because a CA's Secret can also have its private key.
+///
+/// A missing Secret or key does not keep the application from starting, and the kubelet adds it
+/// later. The files keep the default mode, since the pusher cannot rely on an `fsGroup`.
+fn outbox_volume(outbox: &OutboxRequest) -> Value {
+    let source = |name: &str, key: &str| {
+        let items = json!([{ "key": key, "path": key }]);
+        json!({ "secret": { "name": name, "items": items, "optional": true } })
+    };
+    let ca_secret = outbox.ca_secret.as_ref().unwrap_or(&outbox.secret);
+    let sources = [source(&outbox.secret, "uri"), source(ca_secret, "ca.crt")];
+    json!({ "name": OUTBOX_VOLUME, "projected": { "sources": sources } })
 }

@@ -1,7 +1,7 @@
 //! The reserved names, ports and limits that a Pod must respect, and the refusals that explain
 //! each violation to the user.
 
-use pyramid_crds::annotation::{APPEND, SUBSCRIPTIONS};
+use pyramid_crds::annotation::{APPEND, OUTBOX, OUTBOX_SECRET, SUBSCRIPTIONS};
 
 use crate::metrics::ReviewOutcome;
 
@@ -19,6 +19,8 @@ pub(super) const RESERVED_PORTS: [u64; 2] = [APPEND_PORT, OPS_PORT];
 pub(crate) const SUBSCRIPTIONS_MAX: usize = 16;
 /// The maximum number of Streams in the append annotation. A Pod that needs more uses `*`.
 pub(super) const APPEND_STREAMS_MAX: usize = 64;
+/// The maximum number of Streams in the outbox annotation. The pusher has the same limit.
+pub(super) const OUTBOX_STREAMS_MAX: usize = 256;
 
 /// The reason why a Pod is refused. The text is returned to the client that creates the Pod.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -91,6 +93,32 @@ pub(crate) enum InjectionRefusal {
          all Streams that the pod's service account may append to"
     )]
     TooManyAppends { count: usize },
+    /// The Pod lists too many Streams for its outbox.
+    #[error(
+        "annotation {OUTBOX} lists {count} Streams, but the limit is {OUTBOX_STREAMS_MAX}; let \
+         another workload send the others"
+    )]
+    TooManyOutboxStreams { count: usize },
+    /// An annotation of the outbox may contain a password.
+    #[error(
+        "annotation {annotation} looks like a connection URL, which belongs in a Secret; {hint}"
+    )]
+    ConnectionString {
+        annotation: &'static str,
+        hint: &'static str,
+    },
+    /// The outbox has no database.
+    #[error(
+        "annotation {OUTBOX} needs {OUTBOX_SECRET}; add it with the name of the Secret whose key uri \
+         has the database's URL"
+    )]
+    OutboxWithoutSecret,
+    /// The outbox has no Streams, so its rows would never be sent.
+    #[error(
+        "annotation {OUTBOX_SECRET} needs {OUTBOX}; add it with the Streams that the application \
+         publishes to, or remove both"
+    )]
+    SecretWithoutOutbox,
     /// The annotations are present but empty.
     #[error(
         "{SUBSCRIPTIONS} and {APPEND} are empty; list a Subscription or a Stream, or remove the \
@@ -127,12 +155,15 @@ impl InjectionRefusal {
             Self::Port { .. } => ReviewOutcome::Port,
             Self::ContainerName | Self::VolumeName { .. } => ReviewOutcome::Name,
             Self::Mount { .. } => ReviewOutcome::Mount,
-            Self::Annotation { .. } | Self::Name { .. } | Self::EmptyName { .. } => {
-                ReviewOutcome::Annotation
-            }
-            Self::TooManySubscriptions { .. } | Self::TooManyAppends { .. } => {
-                ReviewOutcome::TooMany
-            }
+            Self::Annotation { .. }
+            | Self::Name { .. }
+            | Self::EmptyName { .. }
+            | Self::ConnectionString { .. }
+            | Self::OutboxWithoutSecret
+            | Self::SecretWithoutOutbox => ReviewOutcome::Annotation,
+            Self::TooManySubscriptions { .. }
+            | Self::TooManyAppends { .. }
+            | Self::TooManyOutboxStreams { .. } => ReviewOutcome::TooMany,
             Self::EmptyAnnotations => ReviewOutcome::EmptyAnnotations,
             Self::RequestAboveLimit { .. } => ReviewOutcome::Resources,
             Self::Malformed { .. } => ReviewOutcome::Malformed,

@@ -746,6 +746,83 @@ fn headers_secret_is_mounted_only_in_the_pusher() {
     assert!(refusal_message(&with("other/token")).contains("the pod's namespace"));
 }
 
+fn outbox_pod(streams: &str, secrets: &str) -> Value {
+    pod(
+        &json!({ "pyramid.dev/outbox": streams, "pyramid.dev/outbox-secret": secrets }),
+        &json!({ "containers": [{ "name": "app" }] }),
+    )
+}
+
+#[test]
+fn outbox_mounts_two_keys_only_in_the_pusher() {
+    let last = |list: &Value| list.as_array().unwrap().last().cloned().unwrap();
+    for (secrets, ca_secret) in [("db-app", "db-app"), ("db-app, db-ca", "db-ca")] {
+        let spec = &injected_pod(&outbox_pod("orders, billing/orders", secrets))["spec"];
+        let sources = json!([
+            { "secret": {
+                "name": "db-app", "items": [{ "key": "uri", "path": "uri" }], "optional": true,
+            } },
+            { "secret": {
+                "name": ca_secret, "items": [{ "key": "ca.crt", "path": "ca.crt" }], "optional": true,
+            } },
+        ]);
+        let volume = json!({ "name": "pyramid-outbox", "projected": { "sources": sources } });
+        assert_eq!(last(&spec["volumes"]), volume);
+        let pusher = &spec["initContainers"][0];
+        let mount = last(&pusher["volumeMounts"]);
+        assert_eq!(mount["name"], "pyramid-outbox");
+        for variable in [
+            json!({ "name": "PYRAMID_OUTBOX", "value": "orders,billing/orders" }),
+            json!({ "name": "PYRAMID_OUTBOX_DIR", "value": mount["mountPath"] }),
+        ] {
+            assert!(pusher["env"].as_array().unwrap().contains(&variable));
+        }
+        assert_eq!(spec["containers"][0].get("volumeMounts"), None);
+    }
+}
+
+#[test]
+fn each_outbox_annotation_needs_the_other() {
+    for (annotation, expected) in [
+        ("pyramid.dev/outbox", "needs pyramid.dev/outbox-secret; "),
+        ("pyramid.dev/outbox-secret", "needs pyramid.dev/outbox; "),
+    ] {
+        let annotations = json!({ "pyramid.dev/append": "*", annotation: "a" });
+        let spec = json!({ "containers": [{ "name": "app" }] });
+        let message = refusal_message(&pod(&annotations, &spec));
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[test]
+fn invalid_outbox_is_refused_without_quoting_a_url() {
+    let url = "postgresql://app:hunter2@db/shop";
+    for (streams, secrets, expected) in [
+        ("", "db", "outbox is \"\"; use a"),
+        ("*", "db", "without wildcards"),
+        ("a,a", "db", "remove the duplicate"),
+        ("a,shop/a", "db", "remove the duplicate"),
+        (url, "db", "outbox looks like a connection URL"),
+        ("a", url, "outbox-secret looks like a connection URL"),
+        ("a", "host=db password=hunter2", "looks like a connection"),
+        ("a", "", "name the Secret with the key uri"),
+        ("a", "b,c,d", "name the Secret with the key uri"),
+        ("a", "other/db", "contains the name \"other/db\""),
+    ] {
+        let message = refusal_message(&outbox_pod(streams, secrets));
+        assert!(message.contains(expected), "{message}");
+        assert!(!message.contains("hunter2"), "{message}");
+    }
+}
+
+#[test]
+fn outbox_has_at_most_256_streams() {
+    let names: Vec<String> = (0..257).map(|n| n.to_string()).collect();
+    assert!(is_injected(&outbox_pod(&names[..256].join(","), "db")));
+    let message = refusal_message(&outbox_pod(&names.join(","), "db"));
+    assert!(message.contains("257 Streams, but the limit is 256"));
+}
+
 #[test]
 fn reserved_container_name_is_refused() {
     let text = "container \"pyramid-pusher\" was not injected by the operator; rename it";
