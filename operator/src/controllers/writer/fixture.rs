@@ -252,6 +252,13 @@ impl Deployment {
         self.stop(ordinal, json!({"containerStatuses": [container(&state)]}));
     }
 
+    /// Lets a fenced replica exit after it has handed in its records.
+    pub(crate) fn hand_in(&mut self, ordinal: usize) {
+        let message = "use the new Writer instead; this replica has handed in 2 records";
+        let state = json!({"terminated": {"exitCode": 83, "message": message}});
+        self.stop(ordinal, json!({"containerStatuses": [container(&state)]}));
+    }
+
     /// Cuts off the node of a replica.
     pub(crate) fn strand(&mut self, ordinal: usize) {
         let status = json!({

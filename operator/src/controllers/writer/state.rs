@@ -192,7 +192,7 @@ pub(crate) struct ObservedPod {
     pub(crate) is_settled: bool,
     pub(crate) is_terminating: bool,
     pub(crate) failure: Option<PodFailure>,
-    /// Whether its replica has last exited with records that it could not hand in.
+    /// Whether its replica was fenced, and has last exited without handing in its records.
     pub(crate) has_kept_records: bool,
 }
 
@@ -314,7 +314,7 @@ impl Slot {
         self.pod.as_ref().is_some_and(|pod| pod.is_ready)
     }
 
-    /// Returns whether the replica has last exited with records that it could not hand in.
+    /// Returns whether the replica was fenced, and has last exited without handing in its records.
     pub(crate) fn has_kept_records(&self) -> bool {
         self.pod.as_ref().is_some_and(|pod| pod.has_kept_records)
     }

@@ -29,6 +29,18 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// A Pod that still exists this long after its grace period has a node that does not respond.
 const TERMINATION_DELAY_MAX: Duration = Duration::from_secs(30);
 
+/// A replica that has handed in its records exits with one of these phrases.
+const HANDED_IN_PHRASES: [&str; 2] = ["has handed in", "has all records of this volume"];
+
+/// Returns whether an exit leaves records on the volume that may be nowhere else. A volume that is
+/// refused as outdated or copied has the same exit code as one that has handed in.
+fn has_kept_records(exit: &ContainerStateTerminated) -> bool {
+    let message = exit.message.as_deref().unwrap_or_default();
+    let has_handed_in = HANDED_IN_PHRASES.iter().any(|it| message.contains(*it));
+    exit.exit_code == ExitCode::KeptRecords as i32
+        || (exit.exit_code == ExitCode::Fenced as i32 && !has_handed_in)
+}
+
 /// The objects of one ordinal.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LiveSlot {
@@ -121,7 +133,7 @@ impl LiveSlot {
             has_kept_records: self
                 .last_exit()
                 .filter(|_| ready.is_none())
-                .is_some_and(|exit| exit.exit_code == ExitCode::KeptRecords as i32),
+                .is_some_and(has_kept_records),
         }
     }
 

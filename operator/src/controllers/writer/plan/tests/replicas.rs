@@ -504,8 +504,9 @@ fn after_recovery(replicas: usize, change_old: fn(&mut Deployment)) -> ObservedS
 
 #[test]
 fn volume_with_kept_records_is_deleted_only_on_approval() {
-    let failures: [fn(&mut Deployment); 3] = [
+    let failures: [fn(&mut Deployment); 4] = [
         |three| three.crash(1, 85),
+        |three| three.crash(1, 83),
         |three| three.crash(1, 81),
         |three| three.strand(1),
     ];
@@ -530,7 +531,7 @@ fn old_replica_keeps_its_pod_and_volume_until_it_has_handed_in() {
         let running = after_recovery(replicas, |_| ());
         assert_eq!(pods(&running), replicas.max(2));
         assert!(is_waiting(&plan_applied(running)));
-        let handed_in = after_recovery(replicas, |three| three.crash(1, 83));
+        let handed_in = after_recovery(replicas, |three| three.hand_in(1));
         assert_eq!(plan_applied(handed_in), delete);
         let former_member = after_recovery(replicas, |three| three.info(1).epoch = 1);
         assert_eq!(plan_applied(former_member), delete);
