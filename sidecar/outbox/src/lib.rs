@@ -1,1 +1,3 @@
 //! Sends the rows of a PostgreSQL outbox to their streams, exactly once.
+
+pub mod connection;
