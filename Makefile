@@ -64,6 +64,7 @@ lint: tools docs $(PYTHON) ## before you push: run Clippy, and check compatibili
 	$(PYTHON)/bin/python -B e2e/tools/cycles/check.py
 	$(PYTHON)/bin/python -B e2e/tools/cycles/test_check.py
 	$(PYTHON)/bin/python -B e2e/tools/mirror/test_mirror.py
+	$(PYTHON)/bin/python -B e2e/tools/release/test_release.py
 	e2e/bench/table.py --check
 	e2e/tools/canaries/canaries.py check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml

@@ -47,9 +47,9 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: ${{ matrix.id == 'upgrade' && '0' || '1' }}
-      - name: Find the previous release, or this commit if there is none
+      - name: Find the previous release that is not a candidate, or this commit if there is none
         if: matrix.id == 'upgrade'
-        run: echo "FROM=$(git describe --tags --match 'v*' --exclude "$GITHUB_REF_NAME" --abbrev=0 --always)" >>"$GITHUB_ENV"
+        run: echo "FROM=$(git describe --tags --match 'v*' --exclude '*-rc.*' --exclude "$GITHUB_REF_NAME" --abbrev=0 --always)" >>"$GITHUB_ENV"
       - name: Free disk space for builds, images and volumes
         if: matrix.root
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet

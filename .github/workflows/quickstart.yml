@@ -17,6 +17,11 @@ on:
       - operator/**
   workflow_dispatch:
   workflow_call:
+    inputs:
+      published:
+        description: Download the release of this run's tag, instead of compiling the checkout.
+        type: boolean
+        default: false
 
 permissions:
   contents: read
@@ -47,7 +52,14 @@ jobs:
       - uses: azure/setup-helm@1a275c3b69536ee54be43f2070a358922e12c8d4 # v4.3.1
         with:
           version: v4.2.0
-      - run: e2e/tools/cluster/kind-test.sh
+      - if: ${{ !inputs.published }}
+        run: e2e/tools/cluster/kind-test.sh
+      - name: Run the published quickstart
+        if: inputs.published
+        run: |
+          name=pyramid-${GITHUB_REF_NAME#v}
+          curl -fsSL "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME/$name-quickstart.tar.gz" | tar -xz
+          e2e/tools/cluster/kind-test.sh "$name"
       - name: Collect the state of the cluster
         if: failure()
         run: |

@@ -14,6 +14,8 @@ concurrency:
 env:
   CARGO_TERM_COLOR: always
   REGISTRY: ${{ vars.REGISTRY }}
+  TAG: ${{ github.ref_name }}
+  DOWNLOAD_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
 
 jobs:
   check:
@@ -24,10 +26,27 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
           persist-credentials: false
-      - run: make release-check TAG="$GITHUB_REF_NAME"
+      - run: make release-check
 
+  tests:
+    name: make check audit
+    needs: check
+    runs-on: ubuntu-24.04
+    timeout-minutes: 75
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+        with:
+          init-shell: none
+      - run: make check audit
+
+  # A candidate, such as v0.1.0-rc.1, does not need the suites.
   suites:
     needs: check
+    if: ${{ !contains(github.ref_name, '-rc.') }}
     uses: ./.github/workflows/nightly.yml
 
   quickstart:
@@ -73,7 +92,12 @@ jobs:
 
   publish:
     name: make release-files release-push
-    needs: [build, suites, quickstart]
+    needs: [build, tests, suites, quickstart]
+    # By default, skipping the suites would also skip this job and all later ones.
+    if: >-
+      !cancelled()
+      && needs.build.result == 'success' && needs.tests.result == 'success' && needs.quickstart.result == 'success'
+      && (needs.suites.result == 'success' || contains(github.ref_name, '-rc.'))
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -117,6 +141,7 @@ jobs:
   sign:
     name: Sign and create the release
     needs: publish
+    if: ${{ !cancelled() && needs.publish.result == 'success' }}
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -150,6 +175,35 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          gh release create "$GITHUB_REF_NAME" files/* --repo "$GITHUB_REPOSITORY" --verify-tag \
-            --prerelease=${{ contains(github.ref_name, '-') }} \
+          flags=()
+          [[ $TAG != *-rc.* ]] || flags=(--prerelease --latest=false)
+          gh release create "$TAG" files/* --repo "$GITHUB_REPOSITORY" --verify-tag "${flags[@]}" \
             --notes "The chart is \`oci://$REGISTRY/charts/pyramid\`. See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/reference/changelog.md)."
+
+  # This job has no login, so it fails while a package is private.
+  published:
+    needs: sign
+    if: ${{ !cancelled() && needs.sign.result == 'success' }}
+    uses: ./.github/workflows/quickstart.yml
+    with:
+      published: true
+
+  # A push to main could be refused by its protection, and would not start the workflow of the site.
+  docs:
+    name: make release-docs
+    needs: published
+    if: ${{ !cancelled() && needs.published.result == 'success' }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - run: make release-docs
+      - name: Push a branch for a pull request
+        run: |
+          git -c user.name='github-actions[bot]' -c user.email='github-actions[bot]@users.noreply.github.com' \
+            commit --all --message "Install $TAG in the documentation"
+          git push --force origin "HEAD:refs/heads/docs-$TAG"
+          echo "Merge [the documentation of $TAG]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/compare/docs-$TAG?expand=1)." \
+            >>"$GITHUB_STEP_SUMMARY"

@@ -5,14 +5,23 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
+# The published copy of this script has other values here, and compiles nothing.
+registry=localhost
+download_url=
+plain_http=false
+version=$(sed -n 's/^appVersion: //p' helm/pyramid/Chart.yaml)
+
 cluster=pyramid
 examples=docs/examples/kubernetes
+# The CLI stays here until it is complete and verified.
+partial=bin/partial
 timeout_seconds=600
 timeout=--timeout=${timeout_seconds}s
 
 step() { printf '\n== %s (%d:%02d)\n' "$1" $((SECONDS / 60)) $((SECONDS % 60)); }
 fail() { echo "error: $*" >&2 && exit 1; }
 require() { command -v "$1" >/dev/null || fail "$1 is missing; install it from $2"; }
+is_published() { [ -n "$download_url" ]; }
 
 check_prerequisites() {
     local memory_bytes
@@ -20,17 +29,21 @@ check_prerequisites() {
     require kind https://kind.sigs.k8s.io/docs/user/quick-start/
     require kubectl https://kubernetes.io/docs/tasks/tools/
     require helm https://helm.sh/docs/intro/install/
-    docker buildx version >/dev/null ||
-        fail "Docker's plugin buildx is missing; install it from https://github.com/docker/buildx"
     # Without an engine, some versions of Docker print 0 and succeed.
     memory_bytes=$(docker info --format '{{.MemTotal}}') || memory_bytes=0
     ((memory_bytes > 0)) || fail "Docker does not respond; start it, and check that \`docker info\` works without sudo"
-    ((memory_bytes >= 6000000000)) ||
-        fail "Docker has $((memory_bytes / 1000000)) MB of memory, which is too little to compile; give it 8 GB"
+    if is_published; then
+        require curl https://curl.se
+    else
+        docker buildx version >/dev/null ||
+            fail "Docker's plugin buildx is missing; install it from https://github.com/docker/buildx"
+        ((memory_bytes >= 6000000000)) ||
+            fail "Docker has $((memory_bytes / 1000000)) MB of memory, which is too little to compile; give it 8 GB"
+    fi
 }
 
 start_cluster() {
-    local minor
+    local minor image
     if ! kind get clusters | grep -x "$cluster" >/dev/null; then
         # With two CPUs, the requests of Kubernetes and of three replicas do not fit on one node.
         kind create cluster --name "$cluster" --kubeconfig "$kubeconfig" --config - <<END
@@ -44,6 +57,10 @@ END
         fail "the cluster does not respond; run \`kind delete cluster --name $cluster\`, and try again"
     ((minor >= 33)) ||
         fail "Kubernetes 1.$minor is older than 1.33; update kind, run \`kind delete cluster --name $cluster\`, and try again"
+    image=$(kubectl get statefulset/default-writer --namespace pyramid-system --ignore-not-found \
+        --output 'jsonpath={.spec.template.spec.containers[0].image}')
+    [[ -z $image || $image == "$registry/pyramid-writer:$version" ]] ||
+        fail "the cluster runs another version, $image; run \`kind delete cluster --name $cluster\`, and try again"
 }
 
 start_bucket() {
@@ -51,25 +68,66 @@ start_bucket() {
     kubectl rollout status --namespace pyramid-s3 statefulset/s3 "$timeout"
 }
 
+# kind can fail to load an image that has a provenance attestation.
+build() { docker buildx build --provenance=false --build-arg PROFILE=quick "$@" .; }
+
 load_images() {
-    local version image
-    version=$(sed -n 's/^appVersion: //p' helm/pyramid/Chart.yaml)
+    local image
     for image in pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders; do
-        # kind can fail to load an image that has a provenance attestation.
-        docker buildx build --load --provenance=false --build-arg PROFILE=quick \
-            --target "$image" --tag "localhost/$image:$version" .
-        kind load docker-image --name "$cluster" "localhost/$image:$version"
+        build --target "$image" --load --tag "$registry/$image:$version"
+        kind load docker-image --name "$cluster" "$registry/$image:$version"
     done
+}
+
+install_cli() {
+    "$partial/pyramid" --version
+    mv -f "$partial/pyramid" bin
+}
+
+build_cli() {
+    if [ "$(uname -s)" = Linux ]; then
+        build --target pyramid --output "type=local,dest=$partial"
+    elif command -v cargo >/dev/null; then
+        echo "The images have the CLI only for Linux. Compiling it for this system takes almost as long again."
+        cargo build --locked --profile quick --package pyramid --target-dir target
+        cp target/quick/pyramid $partial
+    else
+        echo "warning: the CLI for this system needs Rust; install it from https://rustup.rs, and run this again" >&2
+        return
+    fi
+    install_cli
+}
+
+# The checksums come with this script, so the signature of its archive also covers the CLI.
+download_cli() {
+    local platform archive expected found
+    platform=$(uname -sm | tr 'A-Z ' 'a-z-' | sed 's/x86_64/amd64/; s/aarch64/arm64/')
+    archive=pyramid-$version-$platform.tar.gz
+    expected=$(awk -v name="$archive" '$2 == name { print $1 }' CLI-SHA256SUMS)
+    if [ -z "$expected" ]; then
+        echo "warning: $version has no CLI for $platform; see docs/guides/install.md#get-the-cli" >&2
+        return
+    fi
+    curl --fail --location --retry 3 --progress-bar --output "$partial/$archive" "$download_url/$archive"
+    found=$(if command -v sha256sum >/dev/null; then sha256sum; else shasum -a 256; fi <"$partial/$archive")
+    [ "${found%% *}" = "$expected" ] ||
+        fail "$download_url/$archive has the SHA-256 ${found%% *} instead of $expected, so it was not installed"
+    tar -xzf "$partial/$archive" -C $partial pyramid
+    install_cli
 }
 
 # Works like `kubectl create`, but also if the object exists.
 ensure() { kubectl create "$@" --dry-run=client --output yaml | kubectl apply -f -; }
 
 install_pyramid() {
+    local chart=(helm/pyramid)
+    if is_published; then
+        chart=("oci://$registry/charts/pyramid" --version "$version" --plain-http="$plain_http")
+    fi
     ensure namespace pyramid-system
     ensure secret generic bucket --namespace pyramid-system \
         --from-literal=accessKeyId=pyramid --from-literal=secretAccessKey=pyramid-secret
-    helm upgrade --install pyramid helm/pyramid --namespace pyramid-system --hide-notes --wait "$timeout" \
+    helm upgrade --install pyramid "${chart[@]}" --namespace pyramid-system --hide-notes --wait "$timeout" \
         --set defaultWriter.spec.objectStore.bucket=pyramid \
         --set defaultWriter.spec.objectStore.endpoint=http://s3.pyramid-s3.svc:8333 \
         --set defaultWriter.spec.objectStore.credentialsSecretRef.name=bucket
@@ -110,7 +168,7 @@ finish() {
         echo "The quickstart did not finish. Run it again to continue." >&2
         echo "To inspect the cluster: kind export kubeconfig --name $cluster && kubectl get pods,events -A" >&2
     fi
-    rm -f "$kubeconfig"
+    rm -rf "$kubeconfig" "$partial"
 }
 
 step "1/7 Check the prerequisites"
@@ -130,8 +188,15 @@ step "2/7 Start the kind cluster \"$cluster\""
 start_cluster
 step "3/7 Start the bucket"
 start_bucket
-step "4/7 Compile Pyramid and load its images, which is the longest step"
-load_images
+mkdir -p $partial
+if is_published; then
+    step "4/7 Download the CLI"
+    download_cli
+else
+    step "4/7 Compile Pyramid: about 20 minutes on two slow cores the first time"
+    load_images
+    build_cli
+fi
 step "5/7 Install the operator and a Writer with three replicas"
 install_pyramid
 step "6/7 Deploy a stream, a consumer and two producers"
@@ -141,5 +206,6 @@ wait_for_orders
 
 step "Pyramid is delivering records"
 kind export kubeconfig --name "$cluster"
+[ ! -x bin/pyramid ] || echo "To use the CLI: export PATH=\"$PWD/bin:\$PATH\""
 echo "Continue at docs/start/kubernetes.md#check-the-result"
 echo "To remove the cluster: kind delete cluster --name $cluster"

@@ -72,6 +72,11 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
         cluster,
         namespace: "shop",
     };
+    let pyramid = program("pyramid")?;
+    let stand_ins = format!(
+        "export STAND_IN_CLI={} PATH=$PWD/e2e/tools/cluster/kind-stand-ins:$PATH",
+        pyramid.display()
+    );
     let mut complete = None;
     // The page promises that the installation can be repeated after the removal.
     let again = shell_blocks(QUICKSTART_DOC)
@@ -85,7 +90,6 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
             if env_var("PYRAMID_SKIP_UPTIME").is_none() {
                 check_pods_stay_up(cluster).await?;
             }
-            let pyramid = program("pyramid")?;
             let check = format!("{} install-check --namespace shop", pyramid.display());
             // The status of the Subscription takes a moment to recover from the failover.
             let passes = async || cluster.shell(&check).await.map(|_| true);
@@ -99,7 +103,7 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
                     .await?,
             );
         }
-        let script = format!("PATH=$PWD/e2e/tools/cluster/kind-stand-ins:$PATH\n{lines}");
+        let script = format!("{stand_ins}\n{lines}");
         let output = cluster
             .shell(&script)
             .await

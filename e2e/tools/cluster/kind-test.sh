@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Runs the commands of docs/start/kubernetes.md on kind, and checks that the Pods stay up for five minutes.
 # It then installs again, before and after "Remove". It needs what that page needs, and leaves the cluster.
+# Usage: kind-test.sh [DIRECTORY], the unpacked quickstart of a published version. The default is the checkout.
 set -euo pipefail
-cd "$(dirname "$0")/../../.."
+cd "${1:-$(dirname "$0")/../../..}"
 
 # The page's commands use the current context, so they get a configuration without other clusters.
 KUBECONFIG=$(mktemp)

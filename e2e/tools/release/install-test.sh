@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Releases programs to a registry on loopback, and installs from it on a new local cluster whose nodes
-# have none of Pyramid's images. The bucket is that of the evaluation manifest.
+# Releases programs as a candidate to a registry on loopback, and runs the candidate's quickstart on a new
+# local cluster whose nodes have none of Pyramid's images.
 # Usage: install-test.sh PROGRAMS ARCH LAUNCHER, from the root of the checkout. LAUNCHER is the program
 # pyramid-cluster, which is not released. `make release-test` runs it.
 set -euo pipefail
@@ -9,6 +9,7 @@ arch=$2
 launcher=$3
 address=127.0.0.1:${REGISTRY_PORT:-5071}
 registry=$address/pyramid
+version=$(sed -n 's/^version: //p' helm/pyramid/Chart.yaml)-rc.1
 unset HTTPS_PROXY HTTP_PROXY https_proxy http_proxy
 
 dir=$(mktemp -d)
@@ -47,16 +48,17 @@ http: {addr: "$address"}
 END
 start_registry
 "${MAKE:-make}" --no-print-directory release REGISTRY="$registry" PLAIN_HTTP=1 ARCHS="$arch" \
-    PREBUILT="$programs" OUT="$dir/out"
+    PREBUILT="$programs" OUT="$dir/out" TAG="v$version" DOWNLOAD_URL="file://$dir/out/files"
 (cd "$dir/out/files" && sha256sum --check SHA256SUMS)
 
-step "Check that the digests to be signed are those of the tags"
-version=$(sed -n 's/^version: //p' helm/pyramid/Chart.yaml)
+step "Check that the digests to be signed are those of the tags, and that there is no other tag"
 for name in pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders charts/pyramid; do
     digest=$(curl --silent --show-error --fail "http://$address/v2/pyramid/$name/manifests/$version" \
         --header 'Accept: application/vnd.docker.distribution.manifest.list.v2+json' \
         --header 'Accept: application/vnd.oci.image.manifest.v1+json' | sha256sum)
     grep -xF "${digest%% *}  $registry/$name" "$dir/out/files/DIGESTS" || fail "DIGESTS lacks the digest of $name"
+    tags=$(curl --silent --show-error --fail "http://$address/v2/pyramid/$name/tags/list")
+    [[ $tags == *"\"tags\":[\"$version\"]"* ]] || fail "expected only the tag $version: $tags"
 done
 
 step "Start the cluster"
@@ -71,41 +73,10 @@ for node in $(kubectl get nodes --output jsonpath='{.items[*].metadata.name}'); 
     start_registry nsenter --target "$pid" --net
 done
 
-step "Start the S3 server"
-kubectl apply -f docs/examples/evaluation-s3/s3.yaml
-kubectl rollout status --namespace pyramid-s3 statefulset/s3 --timeout=300s
-
-step "Install the chart without any image value"
-kubectl create namespace pyramid-system
-kubectl --namespace pyramid-system create secret generic bucket \
-    --from-literal=accessKeyId=pyramid --from-literal=secretAccessKey=pyramid-secret
-helm install pyramid "oci://$registry/charts/pyramid" --plain-http --namespace pyramid-system --wait --timeout 600s \
-    --set defaultWriter.spec.objectStore.bucket=pyramid \
-    --set defaultWriter.spec.objectStore.endpoint=http://s3.pyramid-s3.svc:8333 \
-    --set defaultWriter.spec.objectStore.credentialsSecretRef.name=bucket
-
-step "Append two records and read them"
-kubectl create namespace shop
-apply() {
-    sed "s|image: localhost/|image: $registry/|" "docs/examples/kubernetes/$1.yaml" | kubectl apply --namespace shop -f -
-}
-apply stream
-apply subscription
-kubectl wait --namespace shop --for=condition=Ready pstr/orders psub/orders-projector --timeout=300s
-apply consumer
-apply job
-kubectl wait --namespace shop --for=condition=Complete job/orders-append --timeout=300s
-kubectl rollout status --namespace shop deployment/orders-projector --timeout=300s
-deadline=$((SECONDS + 120))
-until
-    records=$(kubectl exec --namespace shop deployment/orders-projector --container orders -- \
-        /orders --database /data/orders.db --print)
-    [ "$records" = $'tea\ncoffee' ]
-do
-    ((SECONDS < deadline)) || fail "the consumer has \"$records\" instead of tea and coffee"
-    sleep 1
-done
-echo "$records"
+step "Run the quickstart of the release, with stand-ins for Docker and kind that cannot build"
+tar -xzf "$dir/out/files/pyramid-$version-quickstart.tar.gz" -C "$dir"
+PATH=$PWD/e2e/tools/cluster/kind-stand-ins:$PATH "$dir/pyramid-$version/docs/start/quickstart.sh"
+XDG_CACHE_HOME=$dir/cache "$dir/pyramid-$version/bin/pyramid" sub status --namespace shop
 
 step "Check that the nodes pulled every image"
 for image in pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders; do

@@ -3,9 +3,10 @@
 
 ARCHS := amd64 arm64
 OUT := target/publish
-RELEASE = OUT="$(OUT)" REGISTRY="$(REGISTRY)" PLAIN_HTTP="$(PLAIN_HTTP)" e2e/tools/release/release.sh
+RELEASE = OUT="$(OUT)" REGISTRY="$(REGISTRY)" PLAIN_HTTP="$(PLAIN_HTTP)" TAG="$(TAG)" \
+	DOWNLOAD_URL="$(DOWNLOAD_URL)" e2e/tools/release/release.sh
 
-.PHONY: freeze release release-check release-linux release-macos release-files release-push release-test demo-arm64
+.PHONY: freeze release release-check release-linux release-macos release-files release-push release-docs release-test demo-arm64
 
 ##@ Release (see docs/internals/releasing.md)
 
@@ -20,30 +21,35 @@ release: release-check tools $(SYFT)/installed ## build the images for ARCHS and
 freeze: tools $(PYTHON) ## record this version's interfaces, which `make lint` then protects from breaking changes
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/check.py --freeze
 
-release-check: ## check REGISTRY, and that Cargo.toml, the chart and TAG name the same version
-	@$(RELEASE) check $(TAG)
+release-check: ## check REGISTRY, and that TAG is the version of Cargo.toml and the chart, or a candidate for it
+	@$(RELEASE) check
 
-release-linux: $(if $(PREBUILT),,programs) ## build the images and the CLI archive for ARCH
+release-linux: ## build the images and the CLI archive for ARCH
+	$(if $(PREBUILT),,$(RELEASE) with_version $(MAKE) programs)
 	PROFILE=$(PROFILE) e2e/tools/cluster/images.sh $(or $(PREBUILT),$(DIST)) $(OUT)/images/$(ARCH) $(IMAGES)
 	$(RELEASE) cli $(or $(PREBUILT),$(DIST)) linux-$(ARCH)
 
 release-macos: ## build the CLI archive for ARCH; needs macOS
 	$(call add_target,$(CPU)-apple-darwin)
-	$(CARGO) build --profile $(PROFILE) --locked -p pyramid --target $(CPU)-apple-darwin
+	$(RELEASE) with_version $(CARGO) build --profile $(PROFILE) --locked -p pyramid --target $(CPU)-apple-darwin
 	$(RELEASE) cli $(TARGET)/$(CPU)-apple-darwin/$(PROFILE_DIR) darwin-$(ARCH)
 
-release-files: tools $(SYFT)/installed ## package the chart for REGISTRY, and write the CRDs, the SBOM and the checksums
+release-files: tools $(SYFT)/installed ## package the chart for REGISTRY, and write the CRDs, the SBOM, the quickstart and the checksums
 	$(RELEASE) chart
 	$(RELEASE) crds
 	$(RELEASE) sbom $(SYFT)/bin/syft
+	$(if $(DOWNLOAD_URL),$(RELEASE) quickstart)
 	$(RELEASE) checksums
 
 release-push: tools ## push the images for ARCHS and the chart to REGISTRY
 	$(RELEASE) push "$(ARCHS)" "$(IMAGES)"
 
+release-docs: ## make the README and the guides install TAG from REGISTRY and DOWNLOAD_URL
+	$(RELEASE) docs
+
 # The builds are not prerequisites, so that a missing tool is reported before them. The launcher of the
 # cluster always comes from the debug build.
-release-test: cluster-tools ## release the optimised programs, or those in PREBUILT, to a local registry, and install from it on the local cluster
+release-test: cluster-tools ## release the optimised programs, or those in PREBUILT, as a candidate to a local registry, and run its quickstart on the local cluster
 	$(call require,docker-registry,on Debian: apt-get install docker-registry)
 	$(MAKE) $(if $(PREBUILT),,programs) build
 	MAKE="$(MAKE)" e2e/tools/release/install-test.sh $(or $(PREBUILT),$(DIST)) $(HOST_ARCH) $(TARGET)/debug/pyramid-cluster

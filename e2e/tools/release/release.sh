@@ -1,9 +1,14 @@
 #!/usr/bin/env bash
 # The steps of a release. The targets in release.mk run them from the root of the checkout, and set
-# OUT, REGISTRY and PLAIN_HTTP. The step `cli` also runs on macOS, with bash 3 and BSD tools.
+# OUT, REGISTRY, PLAIN_HTTP, TAG and DOWNLOAD_URL. The steps `with_version` and `cli` also run on macOS,
+# with bash 3 and BSD tools.
 set -euo pipefail
 
-version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -1)
+# A candidate is only a tag. The checkout already has the version that the candidate leads to.
+source_version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -1)
+tag=${TAG:-v$source_version}
+version=${tag#v}
+tools=$(cd "$(dirname "$0")" && pwd)
 files=$OUT/files
 chart=$files/pyramid-$version.tgz
 scratch=$(mktemp -d)
@@ -22,18 +27,44 @@ check_registry() {
             "such as registry.example.com/pyramid"
 }
 
-# check [TAG]
+check_tag() {
+    [[ $tag =~ ^v"$source_version"(-rc\.[1-9][0-9]*)?$ ]] ||
+        fail "the tag is $tag, but Cargo.toml has $source_version;" \
+            "tag v$source_version or a candidate such as v$source_version-rc.1, or change the version"
+}
+
+check_download_url() {
+    [[ $DOWNLOAD_URL =~ ^[a-z]+://[A-Za-z0-9._:/-]+$ ]] ||
+        fail "invalid URL \"$DOWNLOAD_URL\"; set DOWNLOAD_URL to the directory that will serve the release's files"
+}
+
 check() {
     local field found
     check_registry
     for field in version appVersion; do
         found=$(sed -n "s/^$field: //p" helm/pyramid/Chart.yaml)
-        [ "$found" = "$version" ] ||
-            fail "the chart has $field $found, but Cargo.toml has $version; correct helm/pyramid/Chart.yaml"
+        [ "$found" = "$source_version" ] ||
+            fail "the chart has $field $found, but Cargo.toml has $source_version; correct helm/pyramid/Chart.yaml"
     done
-    [ "${1:-v$version}" = "v$version" ] ||
-        fail "the tag is $1, but Cargo.toml and the chart have $version; tag v$version or change the version"
     echo "version $version, registry $REGISTRY"
+}
+
+# versioned FILE: prints Cargo.toml or Cargo.lock with the version of the tag. In the lock file, only
+# the workspace's crates have no source.
+versioned() {
+    OLD=$source_version NEW=$version perl -0777 -pe \
+        's/^version = "\Q$ENV{OLD}\E"\n(?!source = )/version = "$ENV{NEW}"\n/mg' "$1"
+}
+
+# with_version COMMAND...: runs a build whose programs report the version of the tag.
+with_version() {
+    if [ "$version" != "$source_version" ]; then
+        cp Cargo.toml Cargo.lock "$scratch"
+        trap 'cp "$scratch"/Cargo.* . && rm -rf "$scratch"' EXIT
+        versioned "$scratch/Cargo.toml" >Cargo.toml
+        versioned "$scratch/Cargo.lock" >Cargo.lock
+    fi
+    "$@"
 }
 
 # cli PROGRAMS SYSTEM
@@ -47,7 +78,7 @@ chart() {
     check_registry
     cp -R helm/pyramid "$scratch"
     sed -i "s|^  registry: localhost\$|  registry: $REGISTRY|" "$scratch/pyramid/values.yaml"
-    .tools/helm package "$scratch/pyramid" --destination "$files"
+    .tools/helm package "$scratch/pyramid" --version "$version" --app-version "$version" --destination "$files"
     check_chart
 }
 
@@ -66,10 +97,39 @@ crds() {
 
 # sbom SYFT. A stripped Rust program does not name its crates, so the source is the lock file.
 sbom() {
-    cp Cargo.lock "$scratch"
+    versioned Cargo.lock >"$scratch/Cargo.lock"
     SYFT_CHECK_FOR_APP_UPDATE=false SYFT_FILE_METADATA_SELECTION=none "$1" scan "dir:$scratch" --quiet \
         --source-name pyramid --source-version "$version" \
         --output "cyclonedx-json=$files/pyramid-$version.cdx.json"
+}
+
+# The archive has the documentation with its examples, and a quickstart that uses this release.
+quickstart() {
+    local root=$scratch/pyramid-$version plain=false
+    [ -z "$PLAIN_HTTP" ] || plain=true
+    check_registry
+    check_download_url
+    mkdir "$root"
+    git ls-files -z docs LICENSE | xargs -0 cp --parents --target-directory "$root"
+    grep -rlIZ 'localhost/pyramid' "$root" |
+        xargs -0 sed -i -E "s|localhost/(pyramid[a-z-]*):$source_version|$REGISTRY/\1:$version|g"
+    sed -i -e "s|^registry=.*|registry=$REGISTRY|" -e "s|^download_url=.*|download_url=$DOWNLOAD_URL|" \
+        -e "s|^plain_http=.*|plain_http=$plain|" -e "s|^version=.*|version=$version|" "$root/docs/start/quickstart.sh"
+    (cd "$root" && switch_pages docs/start/kubernetes.md docs/guides/install.md)
+    (cd "$files" && sha256sum "pyramid-$version"-*-a??64.tar.gz) >"$root/CLI-SHA256SUMS" ||
+        fail "$files has no CLI of $version; run \`make release-linux\`"
+    tar -czf "$files/pyramid-$version-quickstart.tar.gz" --owner 0 --group 0 -C "$scratch" "pyramid-$version"
+}
+
+# switch_pages PAGE...: makes these pages, below the current directory, describe this release.
+switch_pages() {
+    python3 -B "$tools/switch_pages.py" "$version" "$REGISTRY" "$DOWNLOAD_URL" "$@"
+}
+
+docs() {
+    check_registry
+    check_download_url
+    switch_pages README.md docs/start/kubernetes.md docs/guides/install.md
 }
 
 checksums() {
@@ -115,7 +175,8 @@ push() {
     mv "$scratch/DIGESTS" "$files"
 }
 
+check_tag
 case ${1:-} in
-check | cli | chart | crds | sbom | checksums | push) "$@" ;;
-*) fail "usage: release.sh check|cli|chart|crds|sbom|checksums|push [ARGUMENT...]" ;;
+check | with_version | cli | chart | crds | sbom | quickstart | checksums | push | docs) "$@" ;;
+*) fail "usage: release.sh check|with_version|cli|chart|crds|sbom|quickstart|checksums|push|docs [ARGUMENT...]" ;;
 esac

@@ -1,0 +1,197 @@
+"""Tests the release scripts, the published quickstart and the conditions of the workflow. `make lint` runs it.
+
+It needs no build, registry or cluster. `make release-test` covers those.
+"""
+
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+import tomllib
+import unittest
+from pathlib import Path
+
+import yaml
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+CANDIDATE = f"{VERSION}-rc.1"
+REGISTRY = "registry.example.com/acme"
+PAGES = ["README.md", "docs/start/kubernetes.md", "docs/guides/install.md"]
+
+# Stands in for the tools of the quickstart, and records their calls.
+TOOL = """#!/usr/bin/env bash
+echo "${0##*/} $*" >>"$CALLS"
+case "${0##*/} $*" in
+"uname -sm") echo "$SYSTEM" ;;
+"docker info"*) echo 4000000000 ;;
+"kind get clusters") echo pyramid ;;
+"kubectl get --raw /version") echo '"minor": "34",' ;;
+"kubectl get statefulset"*) echo "${WRITER_IMAGE:-}" ;;
+"kubectl apply -f -") cat ;;
+*"/orders check"*) echo '{"numbered":1}' ;;
+esac
+"""
+
+
+def run(*command, cwd=ROOT, **variables):
+    return subprocess.run(command, cwd=cwd, env=os.environ | variables, text=True, capture_output=True, stdin=subprocess.DEVNULL)
+
+
+def write_program(path, text):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+class ScriptTest(unittest.TestCase):
+    def setUp(self):
+        self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.files = self.dir / "files"
+
+    def try_step(self, *arguments, **options):
+        defaults = dict(OUT=str(self.dir), REGISTRY=REGISTRY, PLAIN_HTTP="", TAG=f"v{CANDIDATE}", DOWNLOAD_URL=self.files.as_uri())
+        return run(HERE / "release.sh", *arguments, **defaults | options)
+
+    def step(self, *arguments, **options):
+        result = self.try_step(*arguments, **options)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return result.stdout
+
+    def copy(self, *names):
+        for name in names:
+            (self.dir / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, self.dir / name)
+
+
+class Versions(ScriptTest):
+    def test_tag_is_the_version_or_a_candidate_for_it(self):
+        for suffix in ["", "-rc.1", "-rc.10"]:
+            self.assertEqual(self.step("check", TAG=f"v{VERSION}{suffix}"), f"version {VERSION}{suffix}, registry {REGISTRY}\n")
+        suffixes = ["0", "-rc", "-rc1", "-rc.0", "-rc.01", "-rc.1+a", "-beta.1"]
+        for tag in [VERSION, "v99.0.0-rc.1", f"v{VERSION.replace('.', 'x')}", *(f"v{VERSION}{it}" for it in suffixes)]:
+            self.assertIn(f"the tag is {tag}, but", self.try_step("check", TAG=tag).stderr)
+
+    def test_only_the_build_sees_the_version_of_a_candidate(self):
+        self.copy("Cargo.toml", "Cargo.lock")
+        foreign = f'\n[[package]]\nname = "foreign"\nversion = "{VERSION}"\nsource = "registry"\n'
+        lock = (ROOT / "Cargo.lock").read_text() + foreign
+        (self.dir / "Cargo.lock").write_text(lock)
+        failing_build = "mkdir seen && cp Cargo.* seen && exit 7"
+        self.assertEqual(self.try_step("with_version", "sh", "-c", failing_build, cwd=self.dir).returncode, 7)
+
+        def seen(name):
+            return tomllib.loads((self.dir / "seen" / name).read_text())
+
+        self.assertEqual(seen("Cargo.toml")["workspace"]["package"]["version"], CANDIDATE)
+        expected = [it if "source" in it else it | {"version": CANDIDATE} for it in tomllib.loads(lock)["package"]]
+        self.assertEqual(seen("Cargo.lock")["package"], expected)
+        self.assertEqual((self.dir / "Cargo.lock").read_text(), lock)
+        self.assertEqual((self.dir / "Cargo.toml").read_text(), (ROOT / "Cargo.toml").read_text())
+
+    def test_all_images_of_the_chart_have_one_tag(self):
+        self.step("chart")
+        for tag, value in [(CANDIDATE, ""), ("custom", "custom")]:
+            values = f"--set=defaultWriter.spec.objectStore.bucket=events,image.tag={value}"
+            chart = run(".tools/helm", "template", self.files / f"pyramid-{CANDIDATE}.tgz", "--kube-version=1.34.0", values)
+            expected = {f"{REGISTRY}/pyramid{it}:{tag}" for it in ["", "-operator", "-pusher", "-writer"]}
+            self.assertEqual(set(re.findall(r'[iI]mage: "(.+)"', chart.stdout)), expected, chart.stderr)
+
+
+class Pages(ScriptTest):
+    def test_each_release_replaces_the_downloads_of_the_last(self):
+        self.copy("Cargo.toml", *PAGES)
+        for version in [CANDIDATE, f"{VERSION}-rc.2"]:
+            self.step("docs", cwd=self.dir, TAG=f"v{version}", DOWNLOAD_URL=f"https://example.com/v{version}")
+            for page in PAGES:
+                text = (self.dir / page).read_text()
+                self.assertEqual(set(re.findall(r"https://example\.com/v(.+?)/", text)), {version}, page)
+                self.assertNotIn("published yet", text)
+
+
+class PublishedQuickstart(ScriptTest):
+    def setUp(self):
+        super().setUp()
+        for platform in ["linux-amd64", "linux-arm64", "darwin-arm64"]:
+            write_program(self.dir / platform / "pyramid", f"#!/bin/sh\necho {platform}\n")
+            self.step("cli", self.dir / platform, platform)
+        self.step("quickstart")
+        run("tar", "-xzf", self.files / f"pyramid-{CANDIDATE}-quickstart.tar.gz", cwd=self.dir).check_returncode()
+        self.root = self.dir / f"pyramid-{CANDIDATE}"
+        self.cli = self.root / "bin/pyramid"
+        for tool in ["docker", "helm", "kind", "kubectl", "uname"]:
+            write_program(self.dir / "tools" / tool, TOOL)
+
+    def quickstart(self, system="Linux x86_64", **variables):
+        path = f"{self.dir / 'tools'}:{os.environ['PATH']}"
+        return run(self.root / "docs/start/quickstart.sh", PATH=path, CALLS=str(self.dir / "calls"), SYSTEM=system, **variables)
+
+    def calls(self):
+        return (self.dir / "calls").read_text()
+
+    def test_installs_the_release_without_compiling(self):
+        for system, platform in [("Linux x86_64", "linux-amd64"), ("Linux aarch64", "linux-arm64"), ("Darwin arm64", "darwin-arm64")]:
+            result = self.quickstart(system, WRITER_IMAGE=f"{REGISTRY}/pyramid-writer:{CANDIDATE}")
+            self.assertEqual(result.returncode, 0, result.stderr)
+            self.assertEqual(run(self.cli).stdout, f"{platform}\n")
+        self.assertNotRegex(self.calls(), "docker build|kind load")
+        self.assertIn(f"helm upgrade --install pyramid oci://{REGISTRY}/charts/pyramid --version {CANDIDATE} --plain-http=false ", self.calls())
+        applied = "".join((self.root / name).read_text() for name in re.findall(r"-f (docs/\S+)", self.calls()))
+        self.assertEqual(set(re.findall(r"image: (\S*pyramid\S*)", applied)), {f"{REGISTRY}/pyramid{it}:{CANDIDATE}" for it in ["", "-orders"]})
+
+    def test_changed_cli_is_refused(self):
+        archive = self.files / f"pyramid-{CANDIDATE}-linux-amd64.tar.gz"
+        shutil.copy(self.files / f"pyramid-{CANDIDATE}-linux-arm64.tar.gz", archive)
+        result = self.quickstart()
+        self.assertIn(f"has the SHA-256 {hashlib.sha256(archive.read_bytes()).hexdigest()} instead of", result.stderr)
+        self.assertEqual((result.returncode, list(self.cli.parent.iterdir())), (1, []))
+
+    def test_system_without_a_cli_gets_the_rest(self):
+        result = self.quickstart("Darwin x86_64")
+        self.assertIn("has no CLI for darwin-amd64", result.stderr)
+        self.assertEqual((result.returncode, self.cli.exists()), (0, False))
+
+    def test_cluster_of_another_version_is_not_changed(self):
+        result = self.quickstart(WRITER_IMAGE=f"localhost/pyramid-writer:{VERSION}")
+        self.assertIn("the cluster runs another version", result.stderr)
+        self.assertNotRegex(self.calls(), "helm|apply")
+
+
+class Workflow(unittest.TestCase):
+    JOBS = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
+
+    def successful_jobs(self, tag, **outcomes):
+        """Applies GitHub's rules for `needs` and `if`. A job that runs succeeds, unless `outcomes` names it."""
+        results = {}
+        ancestors = {}
+        for name, job in self.JOBS.items():
+            needs = job.get("needs", [])
+            needs = [needs] if isinstance(needs, str) else needs
+            ancestors[name] = set(needs).union(*(ancestors[it] for it in needs))
+            condition = job.get("if", "True").removeprefix("${{").removesuffix("}}")
+            is_allowed = "cancelled()" in condition or all(results[it] == "success" for it in ancestors[name])
+            for old, new in {"&&": "and", "||": "or", "!": "not ", "cancelled()": "False", "github.ref_name": repr(tag)}.items():
+                condition = condition.replace(old, new)
+            condition = re.sub(r"needs\.(\w+)\.result", lambda it: repr(results[it[1]] if it[1] in needs else ""), condition)
+            runs = is_allowed and eval(f"({condition})", {"contains": str.__contains__})
+            results[name] = outcomes.get(name, "success") if runs else "skipped"
+        return {name for name, result in results.items() if result == "success"}
+
+    def test_candidate_skips_only_the_suites(self):
+        self.assertEqual(self.successful_jobs("v0.1.0"), set(self.JOBS))
+        self.assertEqual(self.successful_jobs("v0.1.0-rc.1"), set(self.JOBS) - {"suites"})
+
+    def test_failure_or_timeout_stops_all_later_steps(self):
+        steps = ["publish", "sign", "published", "docs"]
+        for tag in ["v0.1.0", "v0.1.0-rc.1"]:
+            for job in self.successful_jobs(tag):
+                for outcome in ["failure", "cancelled"]:
+                    later = steps[steps.index(job) :] if job in steps else steps
+                    self.assertEqual(self.successful_jobs(tag, **{job: outcome}) & set(later), set(), (tag, job, outcome))
+
+
+if __name__ == "__main__":
+    unittest.main()
