@@ -315,10 +315,12 @@ const METRICS_PAGE: &str = "docs/reference/metrics.md";
 const HISTOGRAM_SUFFIXES: [&str; 3] = ["_bucket", "_sum", "_count"];
 
 /// Returns the words that look like metric names. Crate names have two parts, and metrics more.
+/// The outbox's tables and functions have more too.
 fn metric_names(text: &str) -> impl Iterator<Item = &str> {
     let is_of_name = |c: char| c.is_ascii_alphanumeric() || "_-./".contains(c);
     let words = text.split(move |c| !is_of_name(c));
     let names = words.filter(|word| word.starts_with("pyramid_") && word.matches('_').count() > 1);
+    let names = names.filter(|name| !name.starts_with("pyramid_outbox_"));
     names.map(|name| name.trim_end_matches(['.', '_']))
 }
 

@@ -2,10 +2,12 @@
 //! this machine.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 
 use super::shop::{Shop, TIMEOUT_FLAG};
@@ -17,6 +19,13 @@ PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
 initdb --auth=trust --username=orders --no-locale --encoding=UTF8 --no-sync --pgdata /data/db
 echo 'host all all all trust' >>/data/db/pg_hba.conf
 exec postgres -D /data/db -F -h '*' -c max_connections=200 -c unix_socket_directories=";
+
+/// Installs the certificate in `$0` and the key in `$1`. The role `app` then needs TLS and SCRAM.
+const REQUIRE_TLS_SCRIPT: &str = r#"set -e; umask 077; cd /data/db
+printf %s "$0" >server.crt
+printf %s "$1" >server.key
+printf '%s\n' 'hostssl all app all scram-sha-256' 'host all orders all trust' >pg_hba.conf
+echo 'ssl = on' >>postgresql.conf"#;
 
 pub(super) struct HostPrograms {
     /// The path of Python with psycopg, both here and in the Pods.
@@ -119,24 +128,69 @@ impl<'a> Database<'a> {
 
     /// Returns a connection string that also works in a connected cluster.
     pub(super) async fn shared_url(&self) -> anyhow::Result<String> {
+        let address = self.address().await?;
+        Ok(format!("host={address} user=orders dbname=postgres"))
+    }
+
+    /// Creates the role `app`, which has no privileges and needs TLS and SCRAM. Returns the Secrets
+    /// `NAME-app` and `NAME-ca` in the shape of `CloudNativePG`. They work in a connected cluster too.
+    pub(super) async fn create_app_role(&self, name: &str) -> anyhow::Result<[Value; 2]> {
+        let address = self.address().await?;
+        let mut params = CertificateParams::new([])?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, name);
+        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+        let key = KeyPair::generate()?;
+        let certificate = CertificateParams::new([address.to_string()])?.signed_by(&key, &ca)?;
+        self.shell(
+            REQUIRE_TLS_SCRIPT,
+            &[&certificate.pem(), &key.serialize_pem()],
+        )
+        .await?;
+        self.query("CREATE ROLE app LOGIN PASSWORD 'tea'; SELECT pg_reload_conf()")
+            .await?;
+
+        let server = SocketAddr::new(address, 5432);
+        let app = json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": {"name": format!("{name}-app")},
+            "type": "kubernetes.io/basic-auth",
+            "stringData": {
+                "username": "app",
+                "password": "tea",
+                "uri": format!("postgresql://app:tea@{server}/postgres"),
+            },
+        });
+        let authority = json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": {"name": format!("{name}-ca")},
+            "stringData": {"ca.crt": ca.pem(), "ca.key": ca.key().serialize_pem()},
+        });
+        Ok([app, authority])
+    }
+
+    async fn address(&self) -> anyhow::Result<IpAddr> {
         let pods = ["pods", "--selector=app=postgresql"];
         let address = self.shop.get(&pods, "{.items[0].status.podIP}").await?;
-        Ok(format!("host={address} user=orders dbname=postgres"))
+        Ok(address.parse()?)
     }
 
     /// Returns the rows of a query, with `|` between the columns.
     pub(super) async fn query(&self, sql: &str) -> anyhow::Result<String> {
         let psql = "set -- \"$0\" /usr/lib/postgresql/*/bin/psql; \
                     exec \"$2\" -XAt -h 127.0.0.1 -U orders -c \"$1\" postgres";
+        self.shell(psql, &[sql]).await
+    }
+
+    /// Runs a script in the server's container. Its arguments start at `$0`.
+    async fn shell(&self, script: &str, arguments: &[&str]) -> anyhow::Result<String> {
         let exec = [
             "exec",
             "deployment/postgresql",
             "--",
             "/bin/sh",
             "-c",
-            psql,
-            sql,
+            script,
         ];
-        Ok(self.shop.kubectl(&exec).await?.trim().to_owned())
+        let printed = self.shop.kubectl(&[&exec[..], arguments].concat()).await?;
+        Ok(printed.trim().to_owned())
     }
 }

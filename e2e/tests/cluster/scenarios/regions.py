@@ -1,22 +1,14 @@
-"""The applications of the cluster scenario with two regions. Their tables are in regions.sql.
-
-Usage: regions.py serve | sell
-"""
+"""The consumers and relays of the cluster scenario with two regions. Their tables are in regions.sql."""
 
 import json
 import os
 import signal
-import sys
-import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
 from psycopg_pool import ConnectionPool
 
 RELAYS = 10
-# Each sale causes about 75 pushes, and two cores must run both clusters with debug builds.
-SALE_SECONDS = 4
-ORDERS_PER_SALE = 40
 
 ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 
@@ -64,16 +56,5 @@ class Server(ThreadingHTTPServer):
     request_queue_size = 128  # All subscriptions connect at once.
 
 
-def serve():
-    Server(("127.0.0.1", 8081), Handler).serve_forever()
-
-
-def sell():
-    while True:
-        with pool.connection() as db:
-            db.execute("CALL sell(%s)", [ORDERS_PER_SALE])
-        time.sleep(SALE_SECONDS)
-
-
 signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
-{"serve": serve, "sell": sell}[sys.argv[1]]()
+Server(("127.0.0.1", 8081), Handler).serve_forever()

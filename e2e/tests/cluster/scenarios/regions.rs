@@ -1,7 +1,8 @@
 //! Fails over between two clusters with the commands of `docs/guides/fail-over-to-another-region.md`.
 //!
-//! The bucket and the database are in the west, and outlive the east. An outbox feeds the stream
-//! `orders`, relays divide that among further streams, and consumers fill a table from all of them.
+//! The bucket and the database are in the west, and outlive the east. The application `checkout` is
+//! only `psql`, and publishes to the stream `orders` as in `docs/guides/outbox.md`. Relays divide that
+//! stream among further ones, and consumers fill a table from all of them.
 
 use anyhow::{Context, anyhow, ensure};
 use pyramid_e2e::cluster::{BUCKET, Cluster, ExpectedCrashes, NODES, PREPARE_SCRIPT};
@@ -11,17 +12,26 @@ use tokio::time::Instant;
 
 use super::host_programs::{Database, HostPrograms};
 use super::replicas::ReplicatedWriter;
-use super::shop::Shop;
+use super::shop::{Shop, TIMEOUT_FLAG};
 use super::{SYSTEM_NAMESPACE, start_cluster, timed};
 use crate::quickstart::shell_blocks;
 
 const GUIDE: &str = include_str!("../../../../docs/guides/fail-over-to-another-region.md");
-const OUTBOX_SCRIPT: &str = include_str!("../../../../docs/examples/recipes/outbox.py");
+const OUTBOX_GUIDE: &str = include_str!("../../../../docs/guides/outbox.md");
 const SCRIPT: &str = include_str!("regions.py");
-const SCHEMA: &str = concat!(
-    include_str!("../../../../docs/examples/recipes/outbox.sql"),
-    include_str!("regions.sql")
-);
+const SCHEMA: &str = include_str!("regions.sql");
+const CHECKOUT_SCRIPT: &str = r#"set -- /usr/lib/postgresql/*/bin/psql
+while true; do
+    printf '%s\n' 'SELECT sell() \watch 0.2' | "$1" -X "$DATABASE_URL" >/dev/null
+    sleep 1
+done"#;
+/// The name with which the Secrets of the outbox's guide start.
+const DATABASE_NAME: &str = "shop-db";
+
+/// Each sale causes about 75 pushes, and two cores must run both clusters with debug builds.
+const SELL_RARELY: &str = "UPDATE shop SET orders_per_sale = 40, pause = '4 s'";
+/// Keeps the outbox busy, so that a fault hits it in the middle of its work.
+const SELL_CONSTANTLY: &str = "UPDATE shop SET orders_per_sale = 2, pause = '0'";
 
 /// On two cores, two Writers with three debug replicas each are too slow to keep this many leases.
 const REPLICAS: usize = 1;
@@ -90,9 +100,10 @@ struct Regions<'a> {
     variables: String,
 }
 
-/// Under load, the Writer fails over while the old one still runs, moves back, and fails over again
-/// after the east has died. Both failovers lose acknowledged records. No Subscription is moved, and
-/// each consumer has every order once, in order per key.
+/// Under load, the publishing application is rolled out, and the Writer fails over while the old one
+/// still runs. It moves back, and fails over again after the east has lost a node and then died. Both
+/// failovers lose acknowledged records. No Subscription is moved, and each consumer has every order
+/// once, in order per key.
 pub(crate) async fn fifty_subscriptions_fail_over_and_back(west: &Cluster) -> anyhow::Result<()> {
     let dir = TestDir::new()?;
     let east = start_cluster(&dir).await;
@@ -110,6 +121,7 @@ async fn fail_over_and_back(east: &Cluster, west: &Cluster, dir: &TestDir) -> an
     )
     .await?;
     timed("start in the east", regions.start()).await?;
+    timed("roll out the checkout", regions.roll_out()).await?;
 
     // The old Writer, outbox and consumers keep running, with the same database as the new ones.
     let acknowledged = regions.lose_appends().await?;
@@ -119,7 +131,10 @@ async fn fail_over_and_back(east: &Cluster, west: &Cluster, dir: &TestDir) -> an
     timed("fail back", Box::pin(regions.fail_back())).await?;
     east.ensure_undisrupted().await?;
 
+    regions.database.query(SELL_CONSTANTLY).await?;
+    timed("lose a node", regions.lose_node()).await?;
     let acknowledged = regions.lose_appends().await?;
+    regions.database.query(SELL_RARELY).await?;
     for node in 1..=NODES {
         east.node(node)?.kill().await?;
     }
@@ -127,7 +142,7 @@ async fn fail_over_and_back(east: &Cluster, west: &Cluster, dir: &TestDir) -> an
 
     regions
         .database
-        .query("UPDATE shop SET is_open = false")
+        .query("UPDATE shop SET orders_per_sale = 0")
         .await?;
     let sold = regions.sold().await?;
     regions.wait_exact(sold).await?;
@@ -144,7 +159,15 @@ impl<'a> Regions<'a> {
         east.s3().stop().await?;
         let programs = HostPrograms::find(west).await?;
         let backend = Shop::new(west, "backend").await?;
-        let database = Database::start(&backend, &programs, SCHEMA).await?;
+        let migration = west
+            .shell(&format!("{} sql postgresql", program("pyramid")?.display()))
+            .await?;
+        let database = Database::start(&backend, &programs, &(migration + SCHEMA)).await?;
+        let secrets = database.create_app_role(DATABASE_NAME).await?;
+        let grants: String = outbox_guide_lines("GRANT ").collect();
+        database
+            .query(&format!("{grants} GRANT SELECT, UPDATE ON shop TO app"))
+            .await?;
         let rows = (0..CONSUMERS).map(|consumer| match part_of(consumer) {
             Some(part) => format!("({consumer}, {RELAYS}, {part})"),
             None => format!("({consumer}, 1, 0)"),
@@ -156,10 +179,8 @@ impl<'a> Regions<'a> {
         let applications = Applications {
             programs,
             database_url: database.shared_url().await?,
+            secrets,
         };
-        backend
-            .apply(&applications.deployment("checkout", &json!({}), &[SCRIPT, "sell"]))
-            .await?;
 
         let manifests = dir.join("manifests.json");
         let mut items = vec![writer(&west.s3().shared_endpoint())];
@@ -193,36 +214,63 @@ impl<'a> Regions<'a> {
     }
 
     async fn start(&self) -> anyhow::Result<()> {
-        // An outbox exits until its stream has been created. Its next Pod must outlast all moves.
-        let crashes = self.east.expect_crashes("shop", "outbox-");
         self.run(self.east, &[&self.guide.restore_key, &self.guide.apply])
             .await?;
         ReplicatedWriter::default_in(self.east)
             .wait_healthy(REPLICAS)
             .await?;
         shop(self.east).wait_ready(&["pstr", "--all"]).await?;
-        shop(self.east)
-            .kubectl(&["delete", "pods", "--selector=app=outbox"])
-            .await?;
-        drop(crashes);
-        self.database
-            .query("UPDATE shop SET is_open = true")
-            .await?;
+        self.database.query(SELL_RARELY).await?;
         self.wait_exact(NEW_ORDERS).await
+    }
+
+    async fn roll_out(&self) -> anyhow::Result<()> {
+        let east = shop(self.east);
+        self.database.query(SELL_CONSTANTLY).await?;
+        east.kubectl(&["rollout", "restart", "deployment/checkout"])
+            .await?;
+        east.kubectl(&["rollout", "status", "deployment/checkout", TIMEOUT_FLAG])
+            .await?;
+        self.database.query(SELL_RARELY).await?;
+        self.wait_exact(self.sold().await? + NEW_ORDERS).await
+    }
+
+    /// Silences the node of one Pod of the checkout for good, and waits until the other has sent more.
+    async fn lose_node(&self) -> anyhow::Result<()> {
+        let replicas = ReplicatedWriter::default_in(self.east)
+            .wait_healthy(REPLICAS)
+            .await?;
+        let has_no_replica = |node: &&str| {
+            replicas
+                .iter()
+                .all(|replica| replica.node_name.as_deref() != Some(*node))
+        };
+        let pods = ["pods", "--selector=app=checkout"];
+        let nodes = shop(self.east)
+            .get(&pods, "{.items[*].spec.nodeName}")
+            .await?;
+        let node = nodes
+            .split_whitespace()
+            .find(has_no_replica)
+            .with_context(|| format!("each of the nodes {nodes:?} has a replica"))?;
+        self.east.node_by_name(node)?.partition().await?;
+        self.wait_acknowledged(NEW_ORDERS).await.map(drop)
     }
 
     /// Cuts the east off from the bucket, and returns how many orders it has acknowledged a little later.
     async fn lose_appends(&self) -> anyhow::Result<u64> {
         self.west.set_store_reachable(self.east, false).await?;
-        let orders = self.sold().await? + UNARCHIVED_ORDERS;
+        self.wait_acknowledged(UNARCHIVED_ORDERS).await
+    }
+
+    /// Waits until this many new orders are sold and acknowledged, and returns the total.
+    async fn wait_acknowledged(&self, new_orders: u64) -> anyhow::Result<u64> {
+        let orders = self.sold().await? + new_orders;
         let are_acknowledged =
             async || Ok(self.number("SELECT count(*) FROM acknowledged").await? >= orders);
-        self.east
-            .wait_for(
-                "the east acknowledges without the bucket",
-                DEADLINE,
-                are_acknowledged,
-            )
+        let what = format!("{orders} orders are acknowledged");
+        self.west
+            .wait_for(&what, DEADLINE, are_acknowledged)
             .await?;
         Ok(orders)
     }
@@ -366,6 +414,12 @@ fn count_commands(blocks: &[&str]) -> usize {
     lines.filter(|line| !line.starts_with(' ')).count()
 }
 
+/// Returns the lines of the outbox's guide that start with `prefix`, without their indentation.
+fn outbox_guide_lines(prefix: &str) -> impl Iterator<Item = &str> {
+    let lines = OUTBOX_GUIDE.lines().map(str::trim);
+    lines.filter(move |line| line.starts_with(prefix))
+}
+
 fn shop(cluster: &Cluster) -> Shop<'_> {
     Shop {
         cluster,
@@ -428,6 +482,8 @@ fn writer(endpoint: &str) -> Value {
 struct Applications {
     programs: HostPrograms,
     database_url: String,
+    /// The Secrets with which the checkout and its pushers reach the database.
+    secrets: [Value; 2],
 }
 
 impl Applications {
@@ -455,39 +511,51 @@ impl Applications {
             names.push(name);
         }
         for (index, names) in names.chunks(SUBSCRIPTIONS_PER_POD).enumerate() {
-            let annotations = json!({
-                "pyramid.dev/subscriptions": names.join(","),
-                "pyramid.dev/pusher-cpu-request": CPU_REQUEST,
+            let annotations = json!({"pyramid.dev/subscriptions": names.join(",")});
+            let container = json!({
+                "command": [self.programs.python, "-c", SCRIPT],
+                "env": [{"name": "DATABASE_URL", "value": self.database_url}],
             });
-            let handlers = self.deployment(
-                &format!("handlers-{index}"),
-                &annotations,
-                &[SCRIPT, "serve"],
-            );
-            objects.push(serde_json::from_str(&handlers)?);
+            objects.push(self.deployment(&format!("handlers-{index}"), annotations, container)?);
         }
-        let annotations = json!({
-            "pyramid.dev/append": "orders",
-            "pyramid.dev/pusher-cpu-request": CPU_REQUEST,
-        });
-        // Each poll is an append, so ten per second would take much of the machine.
-        let script = OUTBOX_SCRIPT.replace("POLL_SECONDS = 0.1", "POLL_SECONDS = 1");
-        let outbox = self.deployment("outbox", &annotations, &[&script]);
-        objects.push(serde_json::from_str(&outbox)?);
+        objects.extend(self.secrets.clone());
+        objects.push(self.checkout()?);
         for object in &mut objects {
             object["metadata"]["namespace"] = json!("shop");
         }
         Ok(objects)
     }
 
-    /// Returns a Deployment that runs a Python script with its arguments.
-    fn deployment(&self, name: &str, annotations: &Value, script: &[&str]) -> String {
+    /// Returns the Deployment that publishes, with two Pods on different nodes.
+    fn checkout(&self) -> anyhow::Result<Value> {
+        let annotations: Value = outbox_guide_lines("pyramid.dev/")
+            .filter_map(|line| line.split_once(": "))
+            .collect();
+        let uri = json!({"secretKeyRef": {"name": format!("{DATABASE_NAME}-app"), "key": "uri"}});
         let container = json!({
-            "command": [self.programs.python, "-c"],
-            "args": script,
-            "securityContext": {"runAsUser": 0},
-            "env": [{"name": "DATABASE_URL", "value": self.database_url}],
+            "command": ["/bin/sh", "-c", CHECKOUT_SCRIPT],
+            "env": [{"name": "DATABASE_URL", "valueFrom": uri}],
         });
-        self.programs.deployment(name, annotations, container)
+        let mut checkout = self.deployment("checkout", annotations, container)?;
+        let apart = json!({
+            "labelSelector": {"matchLabels": {"app": "checkout"}},
+            "topologyKey": "kubernetes.io/hostname",
+        });
+        checkout["spec"]["replicas"] = json!(2);
+        checkout["spec"]["template"]["spec"]["affinity"] =
+            json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}});
+        Ok(checkout)
+    }
+
+    fn deployment(
+        &self,
+        name: &str,
+        mut annotations: Value,
+        mut container: Value,
+    ) -> anyhow::Result<Value> {
+        annotations["pyramid.dev/pusher-cpu-request"] = json!(CPU_REQUEST);
+        container["securityContext"] = json!({"runAsUser": 0});
+        let deployment = self.programs.deployment(name, &annotations, container);
+        Ok(serde_json::from_str(&deployment)?)
     }
 }

@@ -1,7 +1,7 @@
 -- The tables of the cluster scenario with two regions, in addition to the outbox and the positions.
 
 -- The only row. The orders are numbered from 0.
-CREATE TABLE shop AS SELECT false AS is_open, 0 AS sold;
+CREATE TABLE shop AS SELECT 0 AS sold, now() AS sold_at, 0 AS orders_per_sale, interval '0' AS pause;
 
 -- A consumer must get the orders whose number leaves this remainder.
 CREATE TABLE consumers (consumer integer PRIMARY KEY, divisor integer NOT NULL, remainder integer NOT NULL);
@@ -9,14 +9,19 @@ CREATE TABLE consumers (consumer integer PRIMARY KEY, divisor integer NOT NULL, 
 -- This table has no unique key, so that a duplicate is stored and found.
 CREATE TABLE applied (id bigserial, consumer integer, key text, number integer, append_ms bigint);
 
-CREATE PROCEDURE sell(orders integer) LANGUAGE sql AS $$
-    WITH sale AS (UPDATE shop SET sold = sold + orders WHERE is_open RETURNING sold)
-    INSERT INTO outbox (key, value)
-    SELECT 'customer-' || number % 97, number FROM sale, generate_series(sold - orders, sold - 1) AS number;
-$$;
+-- The lock on the shop's row keeps the orders in sequence. The pause holds for any number of callers.
+CREATE FUNCTION sell() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    sale shop;
+BEGIN
+    UPDATE shop SET sold = sold + orders_per_sale, sold_at = clock_timestamp()
+    WHERE orders_per_sale > 0 AND sold_at + pause <= clock_timestamp() RETURNING * INTO sale;
+    PERFORM pyramid_publish('orders', key => 'customer-' || number % 97, value => number::text)
+    FROM generate_series(sale.sold - sale.orders_per_sale, sale.sold - 1) AS number;
+END $$;
 
 -- The outbox forms a batch only after the Writer has acknowledged the previous one.
-CREATE VIEW acknowledged AS SELECT * FROM outbox WHERE batch < (SELECT max(number) FROM outbox_batches);
+CREATE VIEW acknowledged AS SELECT * FROM pyramid_outbox WHERE batch < (SELECT max(number) FROM pyramid_outbox_batches);
 
 -- Returns the consumers that have too few of the first orders.
 CREATE FUNCTION consumers_behind(orders integer) RETURNS SETOF integer LANGUAGE sql AS $$
