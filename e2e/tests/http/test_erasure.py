@@ -86,28 +86,28 @@ class Guide(TestCase):
         (self.directory / ".pyramid").symlink_to(os.environ["DATA_DIR"])
         (self.directory / "manifests.yaml").write_text(manifests())
         db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        db.execute((RECIPES / "outbox.sql").read_text())
+        db.execute(self.pyramid("sql", "postgresql"))
         db.execute("""CREATE TABLE customers (id text); CREATE TABLE crm (customer text, body text);
                       CREATE TABLE crm_position AS SELECT NULL::text AS position""")
         self.start_endpoint()
-        dev = self.start_dev("-f", "manifests.yaml", "--recovery-window=3s", "--chunk-url-lifetime=3s")
-        outbox = self.start_python(RECIPES / "outbox.py")
+        dev = self.start_dev("-f", "manifests.yaml", "--recovery-window=3s", "--chunk-url-lifetime=3s",
+                             "--outbox=orders", f"--outbox-url={os.environ['DATABASE_URL']}")
         self.start_python(RECIPES / "relay.py")
         consumer = self.start_python("-c", CONSUMER)
 
         for customer in [PERSON, OTHER]:
             db.execute("INSERT INTO customers VALUES (%s)", [customer])
             for cents in [100, 9000]:
-                db.execute("INSERT INTO outbox (key, value) VALUES (%s, %s)", [customer, json.dumps({"name": customer, "cents": cents})])
+                db.execute("SELECT pyramid_publish('orders', key => %s, value => %s)", [customer, json.dumps({"name": customer, "cents": cents})])
         self.until("the consumer has all orders", lambda: db.execute("SELECT count(*) FROM crm").fetchone() == (4,))
         self.pyramid("stream", "seal", "orders", "--wait")
         consumer.kill()
         consumer.wait()
 
         # The relay of the recipes expects an amount in every event.
-        db.execute(block("sql", "INSERT INTO outbox").replace('"deleted":true', '"deleted":true,"cents":0'))
+        db.execute(block("sql", "pyramid_publish").replace('"deleted":true', '"deleted":true,"cents":0'))
         self.until("the deletion is sent", lambda: "deleted" in self.shell(block("sh", "--last 1")).stdout)
-        db.execute(block("sql", "DELETE FROM outbox"))
+        db.execute(block("sql", "DELETE FROM pyramid_outbox"))
         erase = block("sh", "--key customer-4711 --reason").strip() + " --yes --output json"
         refused = self.shell(f"{erase} --timeout 0s", code=1)
         self.assertRegex(refused.stderr, "nothing was erased: subscription crm .*subscription hook")
@@ -121,6 +121,8 @@ class Guide(TestCase):
         self.assertEqual(erasing.returncode, 0, notices)
         counts = dict(zip(STREAMS, [3, 2, 1]))
         self.assertEqual({it["stream"]: it["matching_records"] for it in map(json.loads, printed.splitlines())}, counts)
+        db.execute("SELECT pyramid_publish('orders', key => %s, value => %s)", [OTHER, json.dumps({"cents": 1})])
+        self.until("the outbox continues", lambda: db.execute("SELECT count(*) FROM crm").fetchone() == (3,))
 
         def receipts():
             found = [json.loads(it) for it in self.shell(block("sh", "stream erasures").strip() + " --output json").stdout.splitlines()]
@@ -130,12 +132,11 @@ class Guide(TestCase):
         complete = self.until("the erasures are complete", receipts)
         self.assertEqual({it["stream"]: it["erased_records"] for it in complete}, counts)
         self.assertTrue(all(it["requester"] for it in complete), complete)
-        for table in ["customers", "outbox", "crm"]:
+        for table in ["customers", "pyramid_outbox", "crm"]:
             rows = str(db.execute(f"SELECT * FROM {table}").fetchall())
             self.assertEqual((PERSON in rows, OTHER in rows), (False, True), table)
         kept = [[it.get("key") for it in self.records(stream) if not it.get("erased")] for stream in STREAMS]
-        self.assertEqual(kept, [[OTHER, OTHER], [], [OTHER]])
-        self.assertIsNone(outbox.poll(), self.logged())
+        self.assertEqual(kept, [[OTHER] * 3, [], [OTHER]])
         # Nothing may be cleaned up after the completion.
         dev.kill()
         dev.wait()

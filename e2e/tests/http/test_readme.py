@@ -1,4 +1,4 @@
-"""Runs the README's manifests, migration and handler on PostgreSQL, and checks its copy of the demo's output."""
+"""Runs the README's manifests, migration, transaction and handler on PostgreSQL, and checks its copy of the demo's output."""
 
 import json
 import os
@@ -16,13 +16,25 @@ class Handler(TestCase):
     def setUp(self):
         super().setUp()
         self.db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
-        self.cents = 0
         self.create_database()
-        self.start_dev("-f", RECIPES / "projection.yaml")
+        self.db.execute("CREATE DATABASE shop")
+        shop_url = os.environ["DATABASE_URL"].rpartition("/")[0] + "/shop"
+        self.migrate(shop_url)
+        with psycopg.connect(shop_url, autocommit=True) as shop:
+            shop.execute("CREATE TABLE orders (customer text, cents integer)")
+            shop.execute(re.search("(?s)```sql\n(.*?)```", README)[1])
+            [self.cents] = shop.execute("SELECT sum(cents) FROM orders").fetchone()
+        streams = re.search(r"pyramid.dev/outbox: (\S+)", README)[1]
+        self.start_dev("-f", RECIPES / "projection.yaml", f"--outbox={streams}", f"--outbox-url={shop_url}")
+        self.until("the order is sent", lambda: self.api.get("/streams/orders").json()["next_offset"])
 
     def create_database(self):
         self.db.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
-        self.run_command("bash", "-eo", "pipefail", "-c", re.search("`(pyramid sql .*?)`", README)[1], check=True)
+        self.migrate(os.environ["DATABASE_URL"])
+
+    def migrate(self, url):
+        command = re.search("`(pyramid sql .*?)`", README)[1]
+        self.run_command("bash", "-eo", "pipefail", "-c", command, env=os.environ | {"DATABASE_URL": url}, check=True)
 
     def append_orders(self):
         """Appends a text and a binary order. Each amount is ten times the last, so no error can hide another."""

@@ -6,11 +6,12 @@ import signal
 import sys
 from pathlib import Path
 from subprocess import PIPE
+from urllib.parse import urlsplit
 
 from harness import ROOT, TestCase
 
 PAGE = (ROOT / "docs/start/tutorial.md").read_text()
-# The commands before this heading only install the packages that the tests already have.
+# The commands before this heading only install the packages and the server that the tests already have.
 STEPS = PAGE[PAGE.index("\n## Start Pyramid\n"):]
 BLOCK = re.compile(r"(?s)(?:Save this as `(\S+)`:\n\n)?```(\w+)\n(.*?)```(?:\n\n```text\n(.*?)```)?")
 
@@ -24,7 +25,9 @@ def matches(expected, output):
 class Tutorial(TestCase):
     def test_commands_print_what_the_page_shows(self):
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        shell = self.start("bash", "-eu", stdin=PIPE, stdout=PIPE, text=True, env=os.environ | {"PATH": path}, start_new_session=True)
+        server = urlsplit(os.environ["DATABASE_URL"])
+        env = os.environ | {"PATH": path, "PGHOST": server.hostname, "PGPORT": str(server.port), "PGUSER": server.username}
+        shell = self.start("bash", "-eu", stdin=PIPE, stdout=PIPE, text=True, env=env, start_new_session=True)
         self.addCleanup(os.killpg, shell.pid, signal.SIGKILL)
 
         def run(commands):
@@ -44,9 +47,4 @@ class Tutorial(TestCase):
                 compared += 1
             elif language == "sh":
                 run(text)
-        self.assertEqual(compared, 7)
-
-    def test_manifests_are_valid(self):
-        (self.directory / "app.yaml").write_text(re.search("(?s)```yaml\n(.*?)```", PAGE)[1])
-        self.start_dev("-f", "app.yaml")
-        self.assertIn("totals", self.pyramid("sub", "ls"))
+        self.assertEqual(compared, 6)

@@ -75,7 +75,9 @@ async fn wrong_handlers_fail_the_conformance_test() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tutorial_works_as_documented() {
     if network::isolate().await.unwrap() {
-        run_python("test_tutorial", "").await;
+        let dir = TestDir::new().unwrap();
+        let server = Postgresql::start(&dir).await.unwrap();
+        run_python("test_tutorial", &server.url).await;
     }
 }
 

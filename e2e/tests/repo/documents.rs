@@ -122,7 +122,7 @@ fn readme_excerpts_match_their_source() {
     let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
     let readme = read("README.md");
     let excerpts: Vec<&str> = readme.split("<!-- excerpt: ").skip(1).collect();
-    assert_eq!(excerpts.len(), 2);
+    assert_eq!(excerpts.len(), 1);
     for excerpt in excerpts {
         let (path, rest) = excerpt.split_once(" -->").unwrap();
         let block: Vec<&str> = rest.split("```").nth(1).unwrap().lines().skip(1).collect();
