@@ -1,0 +1,285 @@
+//! The form of a batch in its stream, which is a copy of the database's chain.
+//!
+//! Each record ends with two headers. The records of a batch are one append, so they are adjacent.
+//!
+//! ```text
+//! outbox-mark:  MARK
+//! outbox-batch: NAME BASE RECORD_COUNT CURSOR
+//! ```
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::mem::take;
+
+use bytes::Bytes;
+use pyramid_protocol::Records;
+use pyramid_protocol::pb::v1::{Header, Record};
+
+use crate::status::Problem;
+
+const MARK_HEADER: &str = "outbox-mark";
+const BATCH_HEADER: &str = "outbox-batch";
+
+/// The maximum number of rows in a batch.
+const ROWS_MAX: usize = 1000;
+/// An upper bound for what the encoding and the two headers add to a row.
+const ROW_OVERHEAD_BYTES: usize = 384;
+
+/// A batch that the database has formed, and that the stream lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PendingBatch {
+    pub(crate) name: String,
+    /// The name of its predecessor.
+    pub(crate) base: String,
+    pub(crate) row_count: usize,
+    /// The size of its keys, values and headers.
+    pub(crate) bytes: usize,
+    /// The mark of one of its rows. A row that is too large is the only one.
+    pub(crate) first_mark: String,
+}
+
+/// A row of the outbox.
+#[derive(Clone, Debug)]
+pub(crate) struct Row {
+    pub(crate) mark: String,
+    pub(crate) record: Record,
+}
+
+/// A batch of which the stream has all records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SentBatch {
+    pub(crate) name: String,
+    pub(crate) base: String,
+    pub(crate) marks: BTreeSet<String>,
+}
+
+/// Returns the position of a batch in its chain, or `None` if `name` is not that of a batch.
+pub(crate) fn number(name: &str) -> Option<u64> {
+    let (number, random) = name.split_once(':')?;
+    number.parse().ok().filter(|_| is_uuid(random))
+}
+
+fn is_uuid(text: &str) -> bool {
+    let is_hex = |part: &str| part.bytes().all(|it| it.is_ascii_hexdigit());
+    text.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && text.split('-').all(is_hex)
+}
+
+pub(crate) fn invalid_row(mark: &str, cause: impl Display) -> Problem {
+    let message = format!(
+        "the row with the mark {mark} cannot be sent: {cause}; update or delete it in \
+         pyramid_outbox, WHERE mark = '{mark}'"
+    );
+    Problem::new("ROW_INVALID", message)
+}
+
+impl PendingBatch {
+    /// Returns an upper bound for the size of the append.
+    pub(crate) fn encoded_len_max(&self) -> usize {
+        self.bytes + self.row_count * ROW_OVERHEAD_BYTES
+    }
+
+    /// Encodes the rows as the records of an append, or names the first that a Writer would refuse.
+    pub(crate) fn encode(&self, cursor_name: &str, rows: Vec<Row>) -> Result<Bytes, Problem> {
+        let description = format!("{} {} {} {cursor_name}", self.name, self.base, rows.len());
+        let description = Bytes::from(description);
+        let header = |name: &str, value| Header {
+            name: name.to_owned(),
+            value,
+        };
+        let mut bytes = Vec::with_capacity(self.encoded_len_max());
+        for Row { mark, mut record } in rows {
+            record.headers.extend([
+                header(MARK_HEADER, mark.clone().into()),
+                header(BATCH_HEADER, description.clone()),
+            ]);
+            let start = bytes.len();
+            Records::encode_into(&record, &mut bytes);
+            let (_, encoded) = bytes.split_at(start);
+            Records::check_one(encoded).map_err(|error| invalid_row(&mark, error))?;
+        }
+        Ok(bytes.into())
+    }
+}
+
+/// Finds the batches of one cursor among consecutive records, in constant memory.
+#[derive(Debug)]
+pub(crate) struct Decoder {
+    cursor_name: String,
+    /// The header of the last record, and the marks of the adjacent records that share it.
+    description: String,
+    marks: BTreeSet<String>,
+}
+
+impl Decoder {
+    pub(crate) fn new(cursor_name: &str) -> Self {
+        Self {
+            cursor_name: cursor_name.to_owned(),
+            description: String::new(),
+            marks: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the batch that `record` completes.
+    ///
+    /// An erased record has no mark. Its batch is never complete, or its row would be sent again.
+    pub(crate) fn push(&mut self, record: &Record) -> Option<SentBatch> {
+        let description = last_header(record, BATCH_HEADER).unwrap_or_default();
+        let Some((name, base, record_count)) = self.parse(description) else {
+            self.marks.clear();
+            return None;
+        };
+        if description != self.description {
+            description.clone_into(&mut self.description);
+            self.marks.clear();
+        }
+        let mark = last_header(record, MARK_HEADER).filter(|it| is_uuid(it))?;
+        self.marks.insert(mark.to_owned());
+        (self.marks.len() == record_count).then(|| SentBatch {
+            name: name.to_owned(),
+            base: base.to_owned(),
+            marks: take(&mut self.marks),
+        })
+    }
+
+    /// Any producer can write these headers, so nothing that is malformed may reach the database.
+    fn parse<'a>(&self, description: &'a str) -> Option<(&'a str, &'a str, usize)> {
+        let mut words = description.splitn(4, ' ');
+        let name = words.next()?;
+        let base = words.next()?;
+        let record_count: usize = words.next()?.parse().ok()?;
+        let is_valid = words.next()? == self.cursor_name
+            && number(base)?.checked_add(1)? == number(name)?
+            && (1..=ROWS_MAX).contains(&record_count);
+        is_valid.then_some((name, base, record_count))
+    }
+}
+
+fn last_header<'a>(record: &'a Record, name: &str) -> Option<&'a str> {
+    let header = record.headers.iter().rfind(|it| it.name == name)?;
+    str::from_utf8(&header.value).ok()
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use pyramid_protocol::limits::{
+        APPEND_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, RECORD_BYTES_MAX, RESERVED_HEADER_PREFIX,
+        STREAM_NAME_BYTES_MAX,
+    };
+    use pyramid_protocol::records;
+
+    use super::*;
+    use crate::SQL;
+
+    pub(crate) fn uuid(number: usize) -> String {
+        format!("00000000-0000-0000-0000-{number:012}")
+    }
+
+    /// Returns the lowest value of the constants with this name in the migration.
+    fn sql_constant(name: &str) -> usize {
+        SQL.split(&format!(" {name} CONSTANT integer := "))
+            .skip(1)
+            .map(|rest| rest.split(';').next().unwrap().parse::<usize>().unwrap())
+            .min()
+            .unwrap()
+    }
+
+    fn pending(number: u64) -> PendingBatch {
+        PendingBatch {
+            name: format!("{number}:{}", uuid(1)),
+            base: format!("{}:{}", number - 1, uuid(0)),
+            row_count: 1,
+            bytes: 0,
+            first_mark: uuid(0),
+        }
+    }
+
+    fn row(mark: usize, record: Record) -> Row {
+        let mark = uuid(mark);
+        Row { mark, record }
+    }
+
+    #[test]
+    fn largest_row_that_the_database_accepts_can_be_appended() {
+        assert_eq!(sql_constant("stream_bytes_max"), STREAM_NAME_BYTES_MAX);
+        assert_eq!(sql_constant("key_bytes_max"), KEY_BYTES_MAX);
+        assert_eq!(sql_constant("headers_max"), HEADERS_MAX - 2);
+        assert_eq!(sql_constant("rows_max"), ROWS_MAX);
+        assert!(SQL.contains(&format!("starts_with(name, '{RESERVED_HEADER_PREFIX}')")));
+        assert!(SQL.contains(&format!("IN ('', '{MARK_HEADER}', '{BATCH_HEADER}')")));
+        assert!(sql_constant("bytes_max") + ROWS_MAX * ROW_OVERHEAD_BYTES <= APPEND_BYTES_MAX);
+
+        let count = sql_constant("headers_max");
+        let names_bytes = sql_constant("header_names_bytes_max");
+        let content_bytes = sql_constant("content_bytes_max");
+        let header = |index| Header {
+            name: "n".repeat((names_bytes + index) / count),
+            value: vec![0; 1000].into(),
+        };
+        let record = Record {
+            key: vec![0; KEY_BYTES_MAX].into(),
+            value: vec![0; content_bytes - names_bytes - count * 1000].into(),
+            headers: (0..count).map(header).collect(),
+            erased: false,
+        };
+        let batch = PendingBatch {
+            bytes: KEY_BYTES_MAX + content_bytes + 12 * count,
+            ..pending(u64::MAX)
+        };
+        assert!(batch.bytes <= RECORD_BYTES_MAX);
+        let encoded = batch
+            .encode(&"c".repeat(128), vec![row(0, record)])
+            .unwrap();
+        assert!(encoded.len() <= batch.encoded_len_max());
+        Records::check(encoded).unwrap();
+    }
+
+    #[test]
+    fn invalid_row_is_named() {
+        let long_key = Record {
+            key: vec![0; KEY_BYTES_MAX + 1].into(),
+            ..Record::default()
+        };
+        let rows = vec![row(1, Record::default()), row(2, long_key)];
+        let problem = pending(1).encode("outbox", rows).unwrap_err();
+        assert_eq!(problem.reason, "ROW_INVALID");
+        assert!(problem.message.contains(&uuid(2)), "{problem:?}");
+    }
+
+    #[test]
+    fn only_complete_batches_of_the_own_cursor_are_decoded() {
+        let encode = |batch: &PendingBatch, cursor_name: &str| -> Vec<Record> {
+            let rows = vec![row(1, Record::default()), row(2, Record::default())];
+            let encoded = batch.encode(cursor_name, rows).unwrap();
+            records::Iter::new(encoded).map(Result::unwrap).collect()
+        };
+        let decode = |records: &[Record]| -> Vec<SentBatch> {
+            let mut decoder = Decoder::new("outbox");
+            records.iter().filter_map(|it| decoder.push(it)).collect()
+        };
+        let batch = pending(7);
+        let records = encode(&batch, "outbox");
+        let expected = SentBatch {
+            name: batch.name.clone(),
+            base: batch.base.clone(),
+            marks: [uuid(1), uuid(2)].into(),
+        };
+        assert_eq!(decode(&records), [expected]);
+
+        let first = || records[0].clone();
+        let mut bad_mark = records[1].clone();
+        bad_mark.headers[0].value = "'".into();
+        let with_gap = PendingBatch {
+            base: pending(5).name,
+            ..pending(7)
+        };
+        for records in [
+            vec![first(), first()],
+            vec![first(), Record::placeholder(), records[1].clone()],
+            vec![first(), bad_mark],
+            encode(&batch, "outbox-eu"),
+            encode(&with_gap, "outbox"),
+        ] {
+            assert!(decode(&records).is_empty(), "{records:?}");
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! [`Poller`]: asks the database about all streams in one query, and passes the result to their senders.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pyramid_protocol::StreamName;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::database::{Database, PolledStream, TableState};
+use crate::status::{Problem, ProblemLog, Status};
+
+/// A row waits for half of this on average. An idle pusher stays below ten queries per second.
+const POLL_INTERVAL: Duration = Duration::from_millis(110);
+/// The interval of the polls that also count the unsent rows.
+const BACKLOG_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Younger rows of another stream are not logged, because other Pods may be sending them.
+const UNSERVED_AGE_MIN: Duration = Duration::from_secs(10);
+
+pub(crate) struct Poller<'a> {
+    database: &'a Database,
+    status: &'a Status,
+    streams: Vec<PolledSender>,
+    errors: ProblemLog,
+    unserved: ProblemLog,
+}
+
+struct PolledSender {
+    stream: StreamName,
+    table: watch::Sender<Option<TableState>>,
+    cursor: watch::Receiver<Option<String>>,
+}
+
+/// A sender's side of the poller.
+pub(crate) struct PollerLink {
+    /// The result of the last poll, or `None` if it has failed. Every poll counts as a change.
+    pub(crate) table: watch::Receiver<Option<TableState>>,
+    /// The last known value of the cursor, from which the poll counts the unsent rows.
+    pub(crate) cursor: watch::Sender<Option<String>>,
+}
+
+impl<'a> Poller<'a> {
+    pub(crate) fn new(database: &'a Database, status: &'a Status) -> Self {
+        Self {
+            database,
+            status,
+            streams: Vec::new(),
+            errors: ProblemLog::default(),
+            unserved: ProblemLog::default(),
+        }
+    }
+
+    pub(crate) fn add(&mut self, stream: StreamName) -> PollerLink {
+        let link_cursor = watch::Sender::new(None);
+        let table = watch::Sender::new(None);
+        let cursor = link_cursor.subscribe();
+        let link = PollerLink {
+            table: table.subscribe(),
+            cursor: link_cursor,
+        };
+        self.streams.push(PolledSender {
+            stream,
+            table,
+            cursor,
+        });
+        link
+    }
+
+    /// Polls until the future is dropped.
+    pub(crate) async fn run(mut self) {
+        let mut backlog_due_at = Instant::now();
+        loop {
+            let started_at = Instant::now();
+            let with_backlog = started_at >= backlog_due_at;
+            let streams: Vec<_> = self
+                .streams
+                .iter()
+                .map(|it| (it.stream.as_str(), it.cursor.borrow().clone()))
+                .collect();
+            match self.database.poll(&streams, with_backlog).await {
+                Ok(polled) => {
+                    if with_backlog {
+                        backlog_due_at = started_at + BACKLOG_INTERVAL;
+                        self.report_backlogs(&polled);
+                    }
+                    for (sender, polled) in self.streams.iter().zip(polled) {
+                        sender.table.send_replace(Some(polled.table));
+                    }
+                    sleep_until(started_at + POLL_INTERVAL).await;
+                }
+                Err(problem) => {
+                    backlog_due_at = started_at;
+                    self.report_failure(problem);
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    fn report_backlogs(&mut self, polled: &[PolledStream]) {
+        self.errors.clear();
+        let backlogs: BTreeMap<_, _> = polled
+            .iter()
+            .filter_map(|it| Some((it.stream.clone(), it.backlog?)))
+            .collect();
+        self.status.set_poll(Ok(backlogs));
+
+        let unserved: Vec<_> = polled
+            .iter()
+            .skip(self.streams.len())
+            .filter(|it| {
+                it.backlog
+                    .is_some_and(|it| it.oldest_age >= UNSERVED_AGE_MIN)
+            })
+            .collect();
+        if !unserved.is_empty() && self.unserved.admit("unserved") {
+            for polled in unserved {
+                tracing::warn!(
+                    stream = polled.stream.as_str(),
+                    "rows wait for a stream that this outbox does not send"
+                );
+            }
+        }
+    }
+
+    fn report_failure(&mut self, problem: Problem) {
+        self.errors.warn(None, &problem);
+        self.status.set_poll(Err(problem));
+        for sender in &self.streams {
+            sender.table.send_replace(None);
+        }
+    }
+}
