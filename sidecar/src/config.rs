@@ -12,6 +12,7 @@ use pyramid_runtime::{Entropy, SystemEntropy, duration};
 use crate::application::{FixedHeaders, HealthCheck, InvalidHeaders, PushLimits, Target};
 use crate::health::Readiness;
 use crate::memory::memory_limit;
+use crate::outbox;
 
 /// The default number of concurrent pushes to one application. It covers all shards of a stream.
 pub const DEFAULT_PUSHES_MAX: usize = SHARDS_MAX as usize;
@@ -52,7 +53,7 @@ pub struct Args {
         long,
         env = "PYRAMID_SUBSCRIPTIONS",
         value_delimiter = ',',
-        required = true,
+        required_unless_present = "outbox",
         value_name = "NAME"
     )]
     subscriptions: Vec<String>,
@@ -138,6 +139,9 @@ pub struct Args {
     /// open port counts as working.
     #[arg(long, env = "PYRAMID_HEALTH_PATH", value_name = "PATH", help_heading = PUSH_HEADING)]
     health_path: Option<String>,
+
+    #[command(flatten)]
+    outbox: outbox::Args,
 }
 
 /// The validated settings of a pusher.
@@ -153,6 +157,8 @@ pub struct Config {
     pub local: Option<SocketAddr>,
     /// The address for Kafka producers, or `None` to disable it.
     pub kafka: Option<SocketAddr>,
+    /// The outbox to send, or `None` to disable it.
+    pub outbox: Option<outbox::Config>,
     /// The address for health checks and metrics, or `None` to disable them.
     pub ops: Option<SocketAddr>,
     /// The condition under which the pod reports ready.
@@ -227,6 +233,9 @@ pub enum Error {
     /// The request headers are invalid.
     #[error(transparent)]
     Headers(#[from] InvalidHeaders),
+    /// The outbox's streams are invalid.
+    #[error(transparent)]
+    Outbox(#[from] outbox::Error),
     /// A subscription is listed twice, so two tasks would push the same streams.
     #[error("duplicate subscription {name:?}")]
     Duplicate { name: String },
@@ -278,6 +287,7 @@ impl TryFrom<Args> for Config {
             pod: args.pod_name.unwrap_or_else(random_pod_name),
             local: Some(args.local_listen),
             kafka: args.kafka,
+            outbox: args.outbox.to_config()?,
             ops: Some(args.ops_listen),
             readiness: args.readiness,
             store_dir: args.store_dir,
@@ -355,6 +365,7 @@ mod tests {
             pod: "pusher".to_owned(),
             local: Some("127.0.0.1:7410".parse().unwrap()),
             kafka: None,
+            outbox: None,
             ops: Some("127.0.0.1:7411".parse().unwrap()),
             readiness: Readiness::Local,
             store_dir: None,

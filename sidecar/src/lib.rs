@@ -6,7 +6,8 @@
 //! and [`health`] checks use the [`status`] of all deliveries.
 //!
 //! The [`local`] service lets the application append and read through the same pusher. Both
-//! directions use gRPC or HTTP, and each has its own part of the [`memory`].
+//! directions use gRPC or HTTP, and each has its own part of the [`memory`]. The [`outbox`] appends
+//! from the application's database, within the budgets of that service.
 //!
 //! In a [`pod`], the pusher is configured with names only. The namespace's bootstrap configuration
 //! provides the addresses of the Writers and the issuer, a service account token is exchanged for a
@@ -31,6 +32,7 @@ mod json_fields;
 mod local;
 mod memory;
 mod metrics;
+pub mod outbox;
 mod parked_headers;
 pub mod pod;
 pub mod pusher;

@@ -12,6 +12,7 @@ pub(crate) mod http;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
 pub(crate) mod limits;
+pub(crate) mod outbox;
 mod read;
 mod session_pool;
 mod upload;

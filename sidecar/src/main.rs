@@ -160,6 +160,10 @@ mod tests {
             (&in_pod[..3], Err(MissingRequiredArgument)),
             (&["stop-pushes"], Ok("stop-pushes")),
             (&plain, Ok("flags")),
+            (
+                &["--writer=a:1", "--outbox=a", "--outbox-dir=db"],
+                Ok("flags"),
+            ),
             (&plain[..2], Err(MissingRequiredArgument)),
             (&[], Err(MissingRequiredArgument)),
             (&["stop-pushes", "--writer", "a:1"], Err(UnknownArgument)),

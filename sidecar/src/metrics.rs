@@ -154,6 +154,7 @@ impl Metrics {
         let mut registry = Registry::with_prefix(PREFIX);
         self.register(&mut registry);
         register(&mut registry, RoutesCollector(routes));
+        register(&mut registry, OutboxCollector(board.outbox().clone()));
         register(&mut registry, StatusCollector(board));
         register_certificate(&mut registry, certificate);
         registry
@@ -221,6 +222,53 @@ impl Collector for RoutesCollector {
             "1 while chunks are read through the Writer, because the pusher could not read them \
              from the object store",
             u64::from(self.0.borrow().has_read_fallback()),
+        )
+    }
+}
+
+/// Collects the gauges of the outbox at scrape time. An unknown value has no series.
+struct OutboxCollector(pyramid_outbox::Status);
+
+impl Collector for OutboxCollector {
+    fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
+        let streams = self.0.streams();
+        let labeled = || {
+            streams
+                .iter()
+                .map(|it| ([("stream", it.stream.as_str())], it))
+        };
+        let backlogs = || labeled().filter_map(|(labels, it)| Some((labels, it.backlog.as_ref()?)));
+        scrape.gauges(
+            "outbox_unsent_rows",
+            None,
+            "Rows of the outbox that are not in their stream yet, counted up to 10000; absent \
+             while unknown. Labels: stream. Stable",
+            backlogs().map(|(labels, backlog)| (labels, backlog.rows)),
+        )?;
+        scrape.gauges(
+            "outbox_oldest_unsent_age",
+            Some(Unit::Seconds),
+            "Age of the oldest unsent row of the outbox, or 0 if there is none; absent while \
+             unknown. Labels: stream. Stable",
+            backlogs().map(|(labels, backlog)| (labels, backlog.oldest_age.as_secs_f64())),
+        )?;
+        scrape.gauges(
+            "outbox_paused",
+            None,
+            "1 if the outbox is paused for a stream that this pusher sends; absent while unknown. \
+             Labels: stream. Stable",
+            labeled().filter_map(|(labels, it)| Some((labels, u64::from(it.is_paused?)))),
+        )?;
+        let errors = streams.iter().filter_map(|it| {
+            let reason = it.error.as_ref()?.reason;
+            Some(([("stream", it.stream.as_str()), ("reason", reason)], 1_u64))
+        });
+        scrape.gauges(
+            "outbox_error",
+            None,
+            "1 while the outbox cannot send to a stream, with the reason of the last error. \
+             Labels: stream, reason. Stable",
+            errors,
         )
     }
 }

@@ -21,10 +21,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pyramid_client::{Client, connection};
-use pyramid_protocol::SpiffeId;
 use pyramid_protocol::bootstrap::{
     Bootstrap, ContainerProbe, SubscriptionRoute, TRUST_BUNDLE_KEY, WriterAddress, find_stream,
 };
+use pyramid_protocol::{SpiffeId, StreamName};
 use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
@@ -151,6 +151,7 @@ pub fn run_with(
             subscriptions: config.subscriptions.iter().map(qualified_name).collect(),
             connect_application: environment.connect,
             pod: config.pod_name,
+            outbox: config.outbox,
             readiness: config.readiness,
             pushes_max: config.pushes_max,
             memory_bytes: config.memory_bytes,
@@ -170,14 +171,14 @@ fn upstream_pool(
 ) -> UpstreamPool {
     let namespace = &config.namespace;
     let subscription = |name: &String| (name.clone(), qualified_name(namespace, name).into());
-    let is_not_wildcard = |stream: &&String| stream.as_str() != "*";
+    let appended = config.append.iter().map(String::as_str);
+    let published = config.outbox.iter().flat_map(|outbox| &outbox.streams);
     UpstreamPool {
         namespace: namespace.clone(),
         subscriptions: config.subscriptions.iter().map(subscription).collect(),
-        append: config
-            .append
-            .iter()
-            .filter(is_not_wildcard)
+        append: appended
+            .filter(|stream| *stream != "*")
+            .chain(published.map(StreamName::as_str))
             .map(|stream| qualified_name(namespace, stream))
             .collect(),
         pod_ip: config.pod_ip,

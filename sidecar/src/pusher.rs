@@ -30,6 +30,7 @@ use crate::local::applied::PositionQueries;
 use crate::local::limits::Limits;
 use crate::memory::MemoryShares;
 use crate::metrics::Metrics;
+use crate::outbox;
 use crate::routes::{DeliveryRoute, Routes, Upstream};
 use crate::status::StatusBoard;
 use crate::subscription::SubscriptionTask;
@@ -252,6 +253,7 @@ pub fn run_with(
             subscriptions: names,
             connect_application,
             pod,
+            outbox: config.outbox,
             readiness,
             pushes_max,
             memory_bytes: config.memory_bytes,
@@ -282,6 +284,7 @@ pub(crate) struct PusherParts {
     pub(crate) subscriptions: Vec<Arc<str>>,
     pub(crate) connect_application: Arc<dyn Connect>,
     pub(crate) pod: String,
+    pub(crate) outbox: Option<outbox::Config>,
     pub(crate) readiness: Readiness,
     pub(crate) pushes_max: usize,
     pub(crate) memory_bytes: usize,
@@ -379,6 +382,10 @@ pub(crate) async fn serve(
         queries,
         graceful_stop,
     };
+    // The outbox ignores a graceful stop, because the application publishes until it exits.
+    if let Some(outbox) = parts.outbox {
+        tasks.spawn(local::outbox::send(service.clone(), outbox, stop.clone()).map(Ok));
+    }
     let kafka_address = kafka.as_ref().map(|(address, _)| *address);
     #[cfg(feature = "kafka")]
     if let Some((address, accept)) = kafka {

@@ -232,6 +232,7 @@ struct BoardInner {
     /// The streams that have caught up at least once.
     caught_up: Mutex<BTreeSet<SubscribedStream>>,
     appends: AppendHealth,
+    outbox: pyramid_outbox::Status,
 }
 
 impl StatusBoard {
@@ -247,12 +248,30 @@ impl StatusBoard {
             links,
             caught_up: Mutex::default(),
             appends: AppendHealth::default(),
+            outbox: pyramid_outbox::Status::default(),
         }))
     }
 
     /// Returns the state of the application's appends.
     pub(crate) fn appends(&self) -> &AppendHealth {
         &self.0.appends
+    }
+
+    /// Returns the state of the outbox, which has no streams if it is disabled.
+    pub(crate) fn outbox(&self) -> &pyramid_outbox::Status {
+        &self.0.outbox
+    }
+
+    /// Returns why the application's records do not reach a stream, for the status of its
+    /// subscriptions. The outbox's message is left out, because a database may quote its rows.
+    pub(crate) fn append_error(&self) -> Option<String> {
+        self.appends().error().or_else(|| {
+            let mut streams = self.outbox().streams().into_iter();
+            let (stream, reason) = streams.find_map(|it| Some((it.stream, it.error?.reason)))?;
+            Some(format!(
+                "the outbox cannot send to {stream} ({reason}); see the pusher's log"
+            ))
+        })
     }
 
     /// Updates the status of a stream, adding it if necessary.

@@ -100,7 +100,7 @@ enum Command {
     Sub(sub::Args),
     /// Show streams, records and lag in the browser.
     Console(Box<console::Args>),
-    /// Print the SQL with which a handler stores its positions in your database.
+    /// Print the migration for your database: the positions of handlers, and the outbox.
     Sql(sql::Args),
     /// Check that the handler of an application applies each record exactly once.
     TestApp(Box<test_app::Args>),

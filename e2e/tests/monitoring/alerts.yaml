@@ -303,6 +303,20 @@ tests:
           - exp_labels: {severity: warning, namespace: a, pod: bad}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_pusher_outbox_oldest_unsent_age_seconds{namespace="a",pod="p",stream="good"}', values: 60x10}
+      - {series: 'pyramid_pusher_outbox_oldest_unsent_age_seconds{namespace="a",pod="p",stream="old"}', values: 61x10}
+      - {series: 'pyramid_pusher_outbox_error{namespace="a",pod="p",stream="good",reason="DATABASE"}', values: 1x3 stale}
+      - {series: 'pyramid_pusher_outbox_error{namespace="a",pod="p",stream="failing",reason="DATABASE"}', values: 1x2 stale}
+      - {series: 'pyramid_pusher_outbox_error{namespace="a",pod="q",stream="failing",reason="DENIED"}', values: _x3 1x7}
+    alert_rule_test:
+      - {alertname: PyramidOutboxStuck, eval_time: 4m}
+      - alertname: PyramidOutboxStuck
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, namespace: a, stream: old}
+          - exp_labels: {severity: critical, namespace: a, stream: failing}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_writer_certificate_not_after_timestamp_seconds{pod="writer"}', values: 648000x90}
       - {series: 'pyramid_operator_certificate_not_after_timestamp_seconds{pod="operator"}', values: 21600x90}
       - {series: 'pyramid_pusher_certificate_not_after_timestamp_seconds{pod="pusher"}', values: 21600x90}

@@ -263,6 +263,18 @@ spec:
           annotations:
             summary: An application cannot append through its pusher.
             runbook_url: {{ $runbooks }}#pyramidpusherappendsfailing
+        - alert: PyramidOutboxStuck
+          # The age is absent while the database is unreachable. New Pods and reasons keep the timer running.
+          expr: >-
+            count by (namespace, stream)
+            (pyramid_pusher_outbox_error == 1 or pyramid_pusher_outbox_oldest_unsent_age_seconds > 60)
+          for: 5m
+          keep_firing_for: 2m
+          labels:
+            severity: critical
+          annotations:
+            summary: Records that an application has committed are not reaching their stream.
+            runbook_url: {{ $runbooks }}#pyramidoutboxstuck
         - alert: PyramidCertificateExpiring
           # Every certificate is normally renewed before its last quarter.
           expr: >-

@@ -10,7 +10,7 @@ use crate::application::{FixedHeaders, InvalidHeaders};
 use crate::config::{DEFAULT_PUSHES_MAX, LOCAL_LISTEN, SUBSCRIPTIONS_MAX};
 use crate::health::Readiness;
 use crate::memory::memory_limit;
-use crate::{config, graceful_stop};
+use crate::{config, graceful_stop, outbox};
 
 /// The maximum number of streams in the `append` annotation.
 const APPEND_STREAMS_MAX: usize = 64;
@@ -95,6 +95,9 @@ pub struct Args {
     /// Directory with one file for each header that is added to HTTP requests.
     #[arg(long, env = "PYRAMID_HEADERS_DIR", value_name = "DIR")]
     headers_dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    outbox: outbox::Args,
 }
 
 /// The validated settings of a pusher in a pod.
@@ -114,6 +117,8 @@ pub struct Config {
     pub local: SocketAddr,
     /// The address for Kafka producers, or `None` to disable it.
     pub kafka: Option<SocketAddr>,
+    /// The outbox to send, or `None` to disable it.
+    pub outbox: Option<outbox::Config>,
     /// The address for health checks and metrics.
     pub ops: SocketAddr,
     /// The condition under which the pod reports ready.
@@ -193,6 +198,9 @@ pub enum Error {
     /// The Secret with the request headers is invalid.
     #[error("{0}; fix the Secret in the annotation pyramid.dev/headers-secret")]
     Headers(InvalidHeaders),
+    /// The outbox's streams are invalid.
+    #[error(transparent)]
+    Outbox(#[from] outbox::Error),
 }
 
 impl TryFrom<Args> for Config {
@@ -236,6 +244,7 @@ impl TryFrom<Args> for Config {
             append,
             local: args.local_listen,
             kafka: args.kafka,
+            outbox: args.outbox.to_config()?,
             ops: args.ops_listen,
             readiness: args.readiness,
             pod_ip: args.pod_ip,
@@ -314,6 +323,7 @@ mod tests {
             append: vec![],
             local: "127.0.0.1:7410".parse().unwrap(),
             kafka: None,
+            outbox: None,
             ops: "[::]:7411".parse().unwrap(),
             readiness: Readiness::Handler,
             pod_ip: [127, 0, 0, 1].into(),

@@ -321,7 +321,7 @@ impl AttachmentTask {
         let permit = requests.try_reserve().ok()?;
         let (mut streams, version) = self.board.reports(&self.subscription, version);
         streams.retain(|report| filter.admit(report));
-        let mut append_error = self.board.appends().error().unwrap_or_default();
+        let mut append_error = self.board.append_error().unwrap_or_default();
         let messages = streams.iter_mut().map(|report| &mut report.message);
         for text in messages.chain([&mut append_error]) {
             text.truncate(text.floor_char_boundary(REPORT_TEXT_BYTES_MAX));

@@ -25,6 +25,7 @@ mod local;
 mod local_limits;
 mod many_streams;
 mod ops;
+mod outbox;
 mod parking;
 mod pod;
 mod readiness;
@@ -95,6 +96,7 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
         pod: "pod".to_owned(),
         local: None,
         kafka: None,
+        outbox: None,
         ops: None,
         readiness: Readiness::CaughtUp,
         store_dir: None,

@@ -35,6 +35,7 @@ use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::config::Timing;
 use pyramid_pusher::health::Readiness;
+use pyramid_pusher::outbox;
 use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::ClusterId;
@@ -87,6 +88,9 @@ Examples:
                                                # pyramid.v1.Consumer on 127.0.0.1:50051
   pyramid dev --subscribe orders=http://127.0.0.1:8081/
                                                # Push it as JSON over HTTP
+  pyramid dev --outbox orders --outbox-url postgresql://localhost/shop
+                                               # Create `orders`, and send it what the application
+                                               # publishes in this database
   pyramid dev -f manifests.yaml                # Run the Streams and Subscriptions of production
   pyramid dev --subscribe orders=50051 --park-to orders-parked
                                                # Copy rejected records to that stream and continue
@@ -160,7 +164,7 @@ pub(crate) struct Args {
     claim: ClaimArgs,
 
     /// Log level, or a filter such as `pyramid_writer=debug,warn`. Logs go to standard error.
-    #[arg(long, env = "PYRAMID_LOG", default_value = "warn,pyramid_pusher=info",
+    #[arg(long, env = "PYRAMID_LOG", default_value = "warn,pyramid_pusher=info,pyramid_outbox=info",
         value_name = "FILTER", help_heading = LOG_HEADING)]
     log: String,
 
@@ -540,6 +544,7 @@ impl StartupContext<'_> {
             .as_ref()
             .map(|it| connectable_address(it.address));
         let pusher_ops = Some(pusher.ops.address);
+        let outbox = pusher.config.outbox.clone();
         let reloader = Reloader {
             initial_plan: plan.clone(),
             args: args.plan.clone(),
@@ -577,7 +582,7 @@ impl StartupContext<'_> {
             ));
         }
         let url = serve_console(args, &running, tasks, stop).await?;
-        let banner = banner(&running, &url, dir, &plan, &provisioned);
+        let banner = banner(&running, &url, dir, &plan, outbox.as_ref(), &provisioned);
         match output.print_all(banner.lines(), [StartupInfo::new(&running, &url)]) {
             // Keep running even if the parent process has closed standard output.
             Err(error) if error.is::<OutputClosed>() => Ok(()),
@@ -598,6 +603,7 @@ impl StartupContext<'_> {
             pod: "dev".to_owned(),
             local: None,
             kafka: None,
+            outbox: args.plan.outbox.to_config()?,
             ops: None,
             readiness: Readiness::Local,
             store_dir: store.directory.clone(),
@@ -860,12 +866,18 @@ async fn grant_on_all_streams(admin: &mut AdminConnection) -> anyhow::Result<()>
     Ok(())
 }
 
+fn join(streams: &[StreamName]) -> String {
+    let names: Vec<_> = streams.iter().map(StreamName::as_str).collect();
+    names.join(", ")
+}
+
 /// Returns the startup message, with the addresses and suggested next commands.
 fn banner(
     running: &DevInfo,
     console: &str,
     dir: &DevDir,
     plan: &Plan,
+    outbox: Option<&outbox::Config>,
     provisioned: &ProvisionResult,
 ) -> String {
     let mut text = String::from("Pyramid is ready.\n\n");
@@ -939,9 +951,11 @@ fn banner(
             &format!("{streams} → {target}  (subscription {name}{parked})"),
         );
     }
+    if let Some(outbox) = outbox {
+        row("Outbox", &format!("PostgreSQL → {}", join(&outbox.streams)));
+    }
     if !provisioned.created.is_empty() {
-        let created: Vec<_> = provisioned.created.iter().map(StreamName::as_str).collect();
-        row("Created", &created.join(", "));
+        row("Created", &join(&provisioned.created));
     }
     let subscribed = plan
         .deliveries

@@ -306,6 +306,28 @@ fn invalid_flags_are_rejected() {
     }
 }
 
+#[test]
+fn outbox_creates_its_streams_without_a_database() {
+    let url = format!("--outbox-url=postgresql://app@{CLOSED_ADDRESS}/shop");
+    let mut dev = DevProcess::start_with(&["--outbox=orders,payments", &url]);
+    for stream in ["orders", "payments"] {
+        dev.run_with_input(["stream", "append", stream], b"tea\n")
+            .ok();
+    }
+    assert_eq!(dev.signal(Signal::SIGINT), Some(0));
+}
+
+#[test]
+fn help_does_not_print_the_outbox_url() {
+    let url = "postgresql://app:hunter2@db/shop";
+    let help = run(command()
+        .args(["dev", "--help"])
+        .env("PYRAMID_OUTBOX_URL", url))
+    .ok();
+    assert!(help.contains("PYRAMID_OUTBOX_URL"), "{help}");
+    assert!(!help.contains("hunter2"), "{help}");
+}
+
 #[derive(Default)]
 struct RecordingApplication {
     values: Arc<Mutex<Vec<String>>>,

@@ -342,6 +342,7 @@ fn dev_help_groups_its_flags() {
         "Options: --data-dir --replicas --output --help --version",
         "Subscription options: --subscribe --archived-only --at-least-once --batch --headers-dir \
          --park-to --park-max-in-a-row --park-after --file --namespace --target",
+        "Outbox options: --outbox --outbox-url --outbox-dir",
         "Network options: --listen --admin-listen --local-listen --kafka --ops-listen \
          --allow-host --expose",
         "Object store options: --object-store --store-prefix --store-endpoint --store-region \

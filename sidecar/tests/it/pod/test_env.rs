@@ -197,6 +197,7 @@ impl TestEnv {
             append: vec!["orders".to_owned()],
             local: ANY_PORT,
             kafka: None,
+            outbox: None,
             ops: ANY_PORT,
             readiness: Readiness::CaughtUp,
             pod_ip: [127, 0, 0, 1].into(),

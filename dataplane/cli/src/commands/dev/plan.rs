@@ -7,6 +7,7 @@ use anyhow::{Context, bail, ensure};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::application::{FixedHeaders, Target};
+use pyramid_pusher::outbox;
 use pyramid_runtime::net::is_loopback;
 
 use crate::commands::sub::ParkingArgs;
@@ -65,6 +66,9 @@ pub(super) struct PlanArgs {
     /// cannot share a port as Pods do. Can be repeated.
     #[arg(long = "target", value_name = "NAME=TARGET", value_parser = parse_target)]
     targets: Vec<(String, Target)>,
+
+    #[command(flatten)]
+    pub(super) outbox: outbox::Args,
 
     /// Allow addresses other than loopback for --local-listen, --kafka and targets, as containers
     /// need. Anyone who reaches the port can then append and read, without TLS. The Admin service
@@ -227,6 +231,14 @@ impl Plan {
             for stream in streams.iter().chain(parking.as_ref().map(|it| &it.stream)) {
                 plan.streams.entry(stream.parse()?).or_default();
             }
+        }
+        for stream in args
+            .outbox
+            .to_config()?
+            .into_iter()
+            .flat_map(|it| it.streams)
+        {
+            plan.streams.entry(stream).or_default();
         }
         Ok(plan)
     }

@@ -19,7 +19,7 @@ DECLARE
     has_lost_positions boolean := false;
 BEGIN
 
--- The file is one statement with a lock, so several Pods can apply it at once.
+-- This is one statement with a lock, so several Pods can apply it at once.
 PERFORM pg_advisory_xact_lock(hashtextextended('pyramid migration', 0));
 
 -- An empty table means that no record was applied, so it must never take the place of another.
