@@ -103,7 +103,7 @@ def start_dev(run, programs):
     port = run.line("application").strip().rsplit(":")[-1]
     run.start("dev", programs / "pyramid", "dev", "--replicas", "3", "--data-dir", "data", "--output", "json",
               "--listen", f"{LOOPBACK}:0", "--admin-listen", f"{LOOPBACK}:0", "--local-listen", f"{LOOPBACK}:0",
-              "--subscribe", f"orders={port}", "--chunk-age", "1s")
+              "--subscribe", f"orders={port}", "--chunk-age", "1s", "--outbox", "orders", "--outbox-dir", "missing")
     dev = json.loads(run.line("dev"))
     run.start("producer", programs / "orders", "produce", "--pusher", f"http://{dev['local']}", "--rate", 100)
     # Produce a refusal too.
@@ -212,6 +212,9 @@ def alert_queries(prometheus):
     groups = prometheus.run.until("alerts are loaded", lambda: prometheus.request("rules")["groups"])
     for rule in (rule for group in groups for rule in group["rules"]):
         for selector in re.findall(r"pyramid_\w+(?:{[^}]*})?", rule["query"]):
+            # The age needs a database. The tests of the outbox cover it.
+            if selector == "pyramid_pusher_outbox_oldest_unsent_age_seconds":
+                continue
             # Tenants own parts of the WAL only while it is nearly full. A test of the Writer covers that.
             yield rule["name"], selector.replace('{pool="wal"}', "")
 
