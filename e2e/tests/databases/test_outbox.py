@@ -1,43 +1,43 @@
-"""Runs the outbox through failovers of its database and recoveries of the Writer.
+"""Runs real pushers with an outbox, behind PgBouncer unless a class says otherwise.
 
-Tests that need an exact order of events import the program, and call its rounds themselves.
+Remedies use the commands of docs/guides/outbox.md.
 """
 
-import importlib.util
-import itertools
 import json
-import logging
-import random
 import re
 import shutil
 import signal
 import sys
+import threading
+import time
+import uuid
 from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from types import SimpleNamespace
+from contextlib import contextmanager, suppress
 from urllib.parse import unquote_to_bytes
 
-import httpx
 import psycopg
+from psycopg.types.json import Json, Jsonb
 
-from fixtures import HOST, Node, PgBouncer, PostgreSQL, TestCase
+from fixtures import HOST, Node, PgBouncer, PostgreSQL, PostgreSQLDatabase, StreamingStandby, program, run
+from gates import holding
 from harness import RECIPES, ROOT
+from outbox import CANNOT_SEND, DatabaseTest, OutboxTest
 
-PROGRAM = RECIPES / "outbox.py"
-MIGRATION = (RECIPES / "outbox.sql").read_text()
-GUIDE_SQL = re.findall(r"```sql\n(.*?)```", (ROOT / "docs/guides/outbox.md").read_text(), re.DOTALL)
+GUIDE = (ROOT / "docs/guides/outbox.md").read_text()
 KEY_BYTES_MAX = 2048
-VALUE_BYTES_MAX = 1_000_000
+CONTENT_BYTES_MAX = 1_000_000
+HEADERS_MAX = 254
+HEADER_NAMES_BYTES_MAX = 32_000
 BATCH_BYTES_MAX = 512 * 1024
+TO_CONSUMER = "--subscriptions=totals=http://127.0.0.1:8081/"
 
 
-def import_program():
-    spec = importlib.util.spec_from_file_location("outbox", PROGRAM)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    module.log.addHandler(logging.NullHandler())
-    return module
+def from_guide(text):
+    """Returns the guide's only code block, or else its first code span, that has this text."""
+    blocks = [it for it in re.findall(r"(?s)```\w+\n(.*?)```", GUIDE) if text in it]
+    [found] = blocks or [it for it in re.findall(r"`([^`\n]+)`", GUIDE) if text in it][:1]
+    return found
 
 
 def field_bytes(record, name):
@@ -45,246 +45,459 @@ def field_bytes(record, name):
     return encoded or record.get(name, "").encode()
 
 
-class OutboxTest(TestCase):
+def headers_of(record):
+    return {it["name"]: it.get("value", "") for it in record["headers"]}
+
+
+class PooledTest(OutboxTest):
+    is_pooled = True
+
     def setUp(self):
         super().setUp()
-        self.server = PostgreSQL(self)
-        self.db = self.create_database("shop")
-        self.outbox = import_program()
-        self.addCleanup(self.outbox.pyramid.close)
+        self.pooler = PgBouncer(self, self.server)
 
-    def create_database(self, name):
-        db = self.server.create_database(name)
-        db.run_script(MIGRATION)
-        return db
+    def url(self, db):
+        return self.pooler.database(db.name).url if self.is_pooled else db.url
 
-    def run_until_idle(self, connection):
-        self.until("the outbox is idle", lambda: self.outbox.run_round(connection) == self.outbox.POLL_SECONDS)
+    def follow_guide(self, text, **replacements):
+        """Runs a command or a script of the guide."""
+        code = from_guide(text)
+        for placeholder, value in replacements.items():
+            self.assertIn(placeholder, code)
+            code = code.replace(placeholder, value)
+        if not code.lstrip().startswith("pyramid "):
+            return self.db.run_script(code)
+        result = self.run_command("bash", "-eo", "pipefail", "-c", code, env=self.db.environment())
+        self.assertEqual(result.returncode, 0, result)
 
+    def pause(self, *pushers):
+        self.follow_guide("cursor set orders outbox-paused")
+        for pusher in pushers:
+            pusher.wait_logged("the outbox is paused")
+            self.until("the metrics show the pause", lambda: pusher.metrics().get("paused") == 1)
 
-class WriterTest(OutboxTest):
-    def setUp(self):
-        super().setUp()
-        self.start_writer()
-        self.pyramid("stream", "create", "orders")
-
-    def start_writer(self):
-        # Only `archive` archives the log, so a recovery loses everything after it.
-        self.writer = self.start_dev_for_nodes("--archive-interval=10m")
-
-    def archive(self):
-        self.pyramid("drain")
-        self.pyramid("drain", "--undo")
-
-    def ship_first_chunk(self):
-        self.pyramid("stream", "seal", "orders")
-        [chunk] = self.until("the chunk is shipped", lambda: list((self.directory / ".pyramid").rglob("*.pyc")))
-        return chunk
-
-    def recover_writer(self, *flags):
-        self.writer.kill()
-        self.writer.wait()
-        (self.directory / ".pyramid/identity").unlink()
-        for name in ["wal", "checkpoint"]:
-            shutil.rmtree(self.directory / ".pyramid" / name, ignore_errors=True)
-        self.pyramid("recover", "--take-over", "--allow-loss", "--segment-bytes=16MiB", *flags)
-        self.start_writer()
-
-    def start_copy(self, db=None, **variables):
-        return self.start(sys.executable, PROGRAM, env=(db or self.db).environment(**variables))
-
-    def insert(self, *values):
-        self.db.query("INSERT INTO outbox (key, value) SELECT 'customer-17', unnest(%s::text[])", [list(values)])
-
-    def send(self, *values):
-        """Inserts the values, and appends all rows that the stream lacks."""
-        self.insert(*values)
-        with self.db.connect() as connection:
-            self.run_until_idle(connection)
-
-    def age(self, interval):
-        self.db.query("UPDATE outbox_batches SET sent_at = sent_at - %s::interval", [interval])
-
-    def end(self):
-        return self.api.get("/streams/orders").json()["next_offset"]
-
-    def wait_for_records(self, count):
-        self.until(f"the stream has {count} records", lambda: self.end() >= count)
-
-    def assert_stream(self, *values):
-        self.assertEqual([it["value"] for it in self.records("orders")], list(values))
-
-    def assert_stops(self, message, db=None, **variables):
-        before = self.end()
-        result = self.run_command(sys.executable, PROGRAM, env=(db or self.db).environment(**variables), timeout=120)
-        self.assertEqual(result.returncode, 1)
-        self.assertRegex(result.stderr, f"{message}.*; see docs/guides/outbox.md#if-the-outbox-stops\n$")
-        self.assertEqual(self.end(), before)
+    def resume(self):
+        self.follow_guide("cursor rm orders outbox-paused")
 
     def continue_after_batch(self, index):
         """Follows the guide for an outbox that has stopped."""
-        name = self.db.query(GUIDE_SQL[-1])[index][0]
-        self.pyramid("stream", "cursor", "set", "orders", "outbox", name, "--yes")
-        self.send()
+        name = self.db.query(from_guide("SELECT name, sent_at"))[index][0]
+        self.follow_guide("cursor set orders outbox NAME", NAME=name)
+        self.wait_sent()
+
+    @contextmanager
+    def stopped(self, reason, message="", **options):
+        """Starts a pusher that must append nothing. After the remedy in the block, it must continue without a restart."""
+        before = self.end()
+        pusher = self.start_pusher(**options)
+        self.assertRegex(pusher.wait_error(reason), message or ".")
+        self.assertEqual(pusher.wait_logged(CANNOT_SEND)["guide"], "docs/guides/outbox.md#if-the-outbox-stops")
+        self.assertEqual(self.end(), before)
+        yield pusher
+        pusher.wait_idle()
+        self.wait_sent(db=options.get("db"))
+        pusher.kill()
+
+    def start_consumer(self):
+        """Starts an application for pushers with TO_CONSUMER. Returns its database, which is on another server."""
+        db = PostgreSQL(self).create_database()
+        db.migrate()
+        self.start(sys.executable, RECIPES / "projection.py", env=db.environment())
+        self.pyramid("sub", "apply", "totals", "--stream=orders", "--attach=pusher")
+        return db
+
+    def values_from(self, offset):
+        return [json.loads(it)["value"] for it in self.pyramid("stream", "read", "orders", f"--from={offset}", "--output=json").splitlines()]
+
+    def rows(self):
+        return [value.decode() for (value,) in self.db.query("SELECT value FROM pyramid_outbox ORDER BY id")]
+
+    def archive_batches(self):
+        """Archives the log, and waits until a running pusher has noted that."""
+        self.wait_sent()
+        self.archive()
+        self.until("all batches count as archived", lambda: self.db.value("SELECT every(archived_at IS NOT NULL) FROM pyramid_outbox_batches"))
+
+    def age(self, interval):
+        self.db.run_script(f"""
+            UPDATE pyramid_outbox SET created_at = created_at - interval '{interval}';
+            UPDATE pyramid_outbox_batches SET sent_at = sent_at - interval '{interval}', archived_at = archived_at - interval '{interval}'""")
+
+    def wait_for_rows(self, *values):
+        self.until(f"the table has only {values}", lambda: self.rows() == list(values))
 
 
-class Rows(WriterTest):
-    def test_table_accepts_only_what_the_stream_does(self):
-        def insert(row):
-            self.db.query(f"INSERT INTO outbox ({', '.join(row)}) VALUES ({', '.join(['%s'] * len(row))})", list(row.values()))
-
-        key = "é" * (KEY_BYTES_MAX // 2)
-        value = "é" * (VALUE_BYTES_MAX // 2)
-        for row in [
-            {"key": "no value"},
-            {"value": "", "value_bytes": b""},
-            {"key": "", "key_bytes": b"", "value": ""},
-            {"key": key + "x", "value": ""},
-            {"key_bytes": bytes(KEY_BYTES_MAX + 1), "value": ""},
-            {"value": value + "x"},
-            {"value_bytes": bytes(VALUE_BYTES_MAX + 1)},
-        ]:
-            self.assertRaises(psycopg.errors.CheckViolation, insert, row)
-
-        rows = [
-            {"value": ""},
-            {"key": "東京", "value": '{"path":"C:\\\\x41"}\n\u2028'},
-            {"key_bytes": b"\0\xc8", "value_bytes": bytes(range(256))},
-            {"key": key, "value": value},
-            {"key_bytes": bytes(KEY_BYTES_MAX), "value_bytes": bytes(VALUE_BYTES_MAX)},
-            {"key": "", "value": "\x01" * VALUE_BYTES_MAX},
-        ]
-        for row in rows:
-            insert(row)
+class Rows(PooledTest):
+    def assert_appended(self, cases):
+        """Takes the arguments of each call, and the key, value and headers that its record must have."""
+        marks = []
+        for arguments, *_ in cases:
+            names = ", ".join(f"{name} => %s" for name in arguments)
+            marks.append(self.db.value(f"SELECT pyramid_publish('orders', {names})::text", list(arguments.values())))
         backup = self.db.dump()
         self.send()
         # The same records must also be readable when the database has lost their batches.
         self.db.run_script(backup)
         self.send()
-        records = self.records("orders")
-        for name in ["key", "value"]:
-            expected = [row.get(f"{name}_bytes") or row.get(name, "").encode() for row in rows]
-            self.assertTrue([field_bytes(it, name) for it in records] == expected, name)
+        for record, mark, (_, key, value, headers) in zip(self.records("orders"), marks, cases, strict=True):
+            actual = headers_of(record)
+            self.assertRegex(actual.pop("outbox-batch"), r"^\d+:\S+ \d+:\S+ \d+ outbox$")
+            is_equal = (field_bytes(record, "key"), field_bytes(record, "value"), actual) == (key, value, headers | {"outbox-mark": mark})
+            self.assertTrue(is_equal, f"{record!r:.500}")
+
+    def test_text_json_bytes_and_headers_arrive_unchanged(self):
+        text = '{"path":"C:\\\\x41"}\n\u2028'
+        headers = {"traceparent": "00-4bf9-01", "東京": 'é "\\ {a,b}\n', "empty": "", "NULL": "NULL"}
+        self.assert_appended([
+            ({"value": ""}, b"", b"", {}),
+            ({"key": None, "value": b"", "headers": None}, b"", b"", {}),
+            ({"key": "東京", "value": text}, "東京".encode(), text.encode(), {}),
+            ({"key": "\\x41", "value": "\\x41"}, b"\\x41", b"\\x41", {}),
+            ({"key": b"\0\xc8\\", "value": bytes(range(256))}, b"\0\xc8\\", bytes(range(256)), {}),
+            ({"key": 4711, "value": Json({"b": 1, "a": None})}, b"4711", b'{"b": 1, "a": null}', {}),
+            ({"key": uuid.UUID(int=1), "value": Jsonb({"b": 1, "a": "é"})}, str(uuid.UUID(int=1)).encode(), '{"a": "é", "b": 1}'.encode(), {}),
+            ({"value": "tea", "headers": Jsonb(headers)}, b"", b"tea", headers),
+            ({"value": "tea", "headers": Jsonb({})}, b"", b"tea", {}),
+        ])
+
+    def test_publish_accepts_only_what_the_stream_does(self):
+        key = "é" * (KEY_BYTES_MAX // 2)
+        value = "é" * (CONTENT_BYTES_MAX // 2)
+        # Each limit is reached at once, and the values are long enough to need the longest encoding.
+        headers = {f"{number:03}".ljust(125, "n"): "v" * 3000 for number in range(1, HEADERS_MAX)}
+        longest_name = "n" * (HEADER_NAMES_BYTES_MAX - 125 * len(headers))
+        headers[longest_name] = ""
+        rest = b"x" * (CONTENT_BYTES_MAX - sum(len(name + value) for name, value in headers.items()))
+        one_header = {"n" * HEADER_NAMES_BYTES_MAX: "v" * (CONTENT_BYTES_MAX - HEADER_NAMES_BYTES_MAX)}
+        for message, arguments in [
+            ("must not be NULL", ["key", None, None]),
+            ("the key has 2049 bytes", [key + "x", "", None]),
+            ("the key has 2049 bytes", [bytes(KEY_BYTES_MAX + 1), "", None]),
+            ("have 1000001 bytes", [None, value + "x", None]),
+            ("have 1000001 bytes", [None, bytes(CONTENT_BYTES_MAX + 1), None]),
+            ("have 1000001 bytes", [None, Jsonb("x" * (CONTENT_BYTES_MAX - 1)), None]),
+            ("have 1000001 bytes", [None, rest + b"x", Jsonb(headers)]),
+            ("254 headers", [None, "", Jsonb({str(it): "" for it in range(HEADERS_MAX + 1)})]),
+            ("32000 bytes of names", [None, "", Jsonb({"é" * (HEADER_NAMES_BYTES_MAX // 2): "", "x": ""})]),
+            *[("object of strings", [None, "", Jsonb(it)]) for it in [[], "text", None, {"a": 1}, {"a": None}]],
+            *[("empty or reserved", [None, "", Jsonb({it: ""})]) for it in ["", "pyramid.x", "outbox-mark", "outbox-batch"]],
+        ]:
+            with self.subTest(message), self.assertRaisesRegex(psycopg.errors.InvalidParameterValue, f"^pyramid_publish: .*{message}"):
+                self.db.query("SELECT pyramid_publish('orders', %s, %s, %s)", arguments)
+
+        self.assert_appended([
+            ({"key": key, "value": value}, key.encode(), value.encode(), {}),
+            ({"key": bytes(KEY_BYTES_MAX), "value": bytes(CONTENT_BYTES_MAX)}, bytes(KEY_BYTES_MAX), bytes(CONTENT_BYTES_MAX), {}),
+            ({"key": "", "value": "\x01" * CONTENT_BYTES_MAX}, b"", b"\x01" * CONTENT_BYTES_MAX, {}),
+            ({"key": key, "value": rest, "headers": Jsonb(headers)}, key.encode(), rest, headers),
+            ({"key": key, "value": "", "headers": Jsonb(one_header)}, key.encode(), b"", one_header),
+        ])
+
+    def test_stream_name_has_the_limits_of_the_writer(self):
+        longest = "é" * 256
+        for name in [None, "", longest + "x", "a#b", "a\nb", "a\x7f", "a\x85"]:
+            self.assertRaisesRegex(psycopg.errors.InvalidParameterValue, "the stream must have", self.publish, "tea", stream=name)
+        names = [longest, "shop/it's \\ \"{a}\""]
+        self.pyramid("stream", "create", *names)
+        self.start_pusher(streams=",".join(names))
+        for name in names:
+            self.publish("tea", stream=name)
+            self.wait_sent(name)
+            self.assert_stream("tea", stream=name)
 
     def test_batches_are_limited_by_rows_and_bytes(self):
         half = "x" * (BATCH_BYTES_MAX // 2 - len("customer-17"))
         self.send(half, half)
         self.send(half, half + "x")
         self.send(*["tea"] * 1001)
-        self.assertEqual(self.db.value("SELECT array_agg(record_count ORDER BY number) FROM outbox_batches"), [0, 2, 1, 1, 1000, 1])
+        self.assertEqual(self.db.value("SELECT array_agg(record_count ORDER BY number) FROM pyramid_outbox_batches"), [0, 2, 1, 1, 1000, 1])
         self.assertEqual(self.end(), 1005)
 
     def test_late_commit_is_sent_and_a_rollback_is_not(self):
         self.db.query("CREATE TABLE customers AS SELECT 17 AS id, 500 AS credit")
         with self.db.connect(autocommit=False) as slow:
-            slow.execute("INSERT INTO outbox (value) VALUES ('rolled back')")
+            slow.execute("SELECT pyramid_publish('orders', value => 'rolled back')")
             slow.rollback()
-            slow.execute("INSERT INTO outbox (value) VALUES ('lowest id')")
-            self.db.run_script(GUIDE_SQL[0])
+            slow.execute("SELECT pyramid_publish('orders', value => 'lowest id')")
+            self.follow_guide("UPDATE customers")
             self.send()
-        self.db.run_script(MIGRATION)
+        self.db.migrate()
         self.send()
         self.assert_stream('{"item":"tea"}', "lowest id")
 
-    def test_rows_expire_a_day_after_they_were_appended(self):
-        self.send("tea")
-        self.archive()
+    def test_rows_expire_a_day_after_they_were_archived(self):
+        pusher = self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
         self.age("23:00")
-        self.send()
-        self.assertEqual(self.db.query("SELECT value FROM outbox"), [("tea",)])
-        # This batch waits for a day, because its append fails.
-        self.insert("milk")
-        self.db.query("SELECT outbox_next_batch('orders', 'outbox', %s)", [self.outbox.read_cursor()])
-        self.age("24:00")
-        self.send()
-        self.assertEqual(self.db.query("SELECT value FROM outbox"), [("milk",)])
+        self.publish("milk")
+        self.archive_batches()
+        self.assertEqual(self.rows(), ["tea", "milk"])
+        self.age("1:00")
+        self.wait_for_rows("milk")
+
+        # Neither a batch that was never archived nor an unsent row expires, however old it is.
+        self.publish("rice")
+        self.wait_sent()
+        self.publish("unsent", stream="other")
+        self.age("48:00")
+        self.wait_for_rows("rice", "unsent")
         # The cursor returns to a batch whose rows have expired.
+        pusher.kill()
         self.recover_writer()
-        self.assert_stream("tea")
+        self.assert_stream("tea", "milk")
         self.send()
+        self.assert_stream("tea", "milk", "rice")
+
+    def test_retention_can_be_changed(self):
+        self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
+        self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
+        self.wait_for_rows()
+
+    def test_default_isolation_level_does_not_matter(self):
+        self.db.query("ALTER ROLE app SET default_transaction_isolation = 'serializable'")
+        self.send("tea")
+        self.assert_stream("tea")
+
+
+class Streams(PooledTest):
+    def setUp(self):
+        super().setUp()
+        self.pyramid("stream", "create", "payments")
+
+    def test_each_stream_has_its_own_chain(self):
+        self.publish("tea")
+        self.publish("cash", stream="payments")
+        backup = self.db.dump()
+        pusher = self.start_pusher(streams="orders,payments")
+        self.wait_sent()
+        self.wait_sent("payments")
+        self.publish("card", stream="payments")
+        self.wait_sent("payments")
+        self.assertEqual([self.cursor(it).split(":")[0] for it in ["orders", "payments"]], ["1", "2"])
+        pusher.kill()
+
+        self.db.run_script(backup)
+        self.publish("milk")
+        self.publish("cheque", stream="payments")
+        self.start_pusher(streams="orders,payments")
+        self.wait_sent()
+        self.wait_sent("payments")
+        self.assert_stream("tea", "milk")
+        self.assert_stream("cash", "card", "cheque", stream="payments")
+
+    def test_rows_of_other_streams_wait_and_block_nothing(self):
+        self.publish(*["cash"] * 1001, stream="payments")
+        self.age("1:00")
+        self.publish("tea")
+        pusher = self.start_pusher()
+        pusher.wait_idle()
+        pusher.wait_logged("rows wait for a stream that this outbox does not send", stream="payments")
+        gauges = pusher.metrics("payments")
+        self.assertGreaterEqual(gauges.pop("oldest_unsent_age_seconds"), 3600)
+        self.assertEqual(gauges, {"unsent_rows": 1001})
+        self.assertEqual((self.end(), self.end("payments")), (1, 0))
+
+        self.start_pusher(streams="payments")
+        self.wait_sent("payments")
+        self.assertEqual(self.end("payments"), 1001)
+        self.until("the other stream is no longer reported", lambda: not pusher.metrics("payments"))
+
+    def test_refused_stream_blocks_no_other(self):
+        self.publish("refund", stream="refunds")
+        pusher = self.start_pusher(streams="refunds,orders")
+        pusher.wait_error("NOT_FOUND", "refunds")
+        self.publish("tea")
+        self.wait_sent()
+        self.pyramid("stream", "create", "refunds")
+        pusher.wait_idle("refunds")
+        self.assert_stream("refund", stream="refunds")
+
+    def test_pod_needs_to_append_and_to_read(self):
+        for has, lacks in [("append", "read"), ("read", "append")]:
+            self.pyramid("certificate", "issue", f"--identity=may-{has}", f"--out-dir={has}")
+            self.pyramid("stream", "grant", "orders", f"--{has}=may-{has}")
+            self.publish(lacks)
+            # A missing permission to read would otherwise show up only during a failover.
+            with self.stopped("DENIED", tls=has):
+                self.pyramid("stream", "grant", "orders", f"--{lacks}=may-{has}")
+            self.pyramid("stream", "cursor", "set", "orders", "outbox", "--owner=")
+        self.assert_stream("read", "append")
+
+    def test_invalid_row_is_named_and_holds_up_only_its_stream(self):
+        pusher = self.start_pusher(streams="orders,payments")
+        sent = []
+        for number, (key, value, headers) in enumerate([
+            (bytes(KEY_BYTES_MAX + 1), b"", None),
+            (b"", bytes(1024 * 1024 + 1), None),
+            (b"", bytes(20 * CONTENT_BYTES_MAX), None),
+            (b"", b"", Jsonb({"pyramid.x": ""})),
+            (b"", b"", Jsonb({"outbox-mark": "forged"})),
+            (b"", b"", Jsonb({str(it): "" for it in range(HEADERS_MAX + 1)})),
+        ]):
+            with self.db.connect(autocommit=False) as application:
+                application.execute("SELECT pyramid_publish('orders', value => 'before')")
+                [mark] = application.execute("INSERT INTO pyramid_outbox (stream, key, value, headers) VALUES ('orders', %s, %s, %s) RETURNING mark::text",
+                                             [key, value, headers]).fetchone()
+                application.execute("SELECT pyramid_publish('orders', value => 'after')")
+            self.until(f"the error names row {number}", lambda: f"the row with the mark {mark} cannot be sent" in pusher.wait_error("ROW_INVALID"))
+            self.publish("cash", stream="payments")
+            self.wait_sent("payments")
+            self.assertIn([it["value"] for it in self.records("orders")], [sent, [*sent, "before"]])
+
+            if number % 2:
+                self.db.query("UPDATE pyramid_outbox SET key = '', value = 'fixed', headers = NULL WHERE mark = %s", [mark])
+                sent += ["before", "fixed", "after"]
+            else:
+                self.db.query("DELETE FROM pyramid_outbox WHERE mark = %s", [mark])
+                sent += ["before", "after"]
+            pusher.wait_idle()
+            self.assert_stream(*sent)
+
+    def test_pause_holds_one_stream_in_all_pods(self):
+        first = self.start_pusher(streams="orders,payments")
+        self.publish("tea")
+        self.wait_sent()
+        self.pause(first)
+        batches = "SELECT * FROM pyramid_outbox_batches WHERE stream = 'orders' ORDER BY number"
+        before = self.db.query(batches)
+        self.publish("milk")
+        second = self.start_pusher(streams="orders,payments")
+        second.wait_logged("the outbox is paused")
+        self.publish("cash", stream="payments")
+        self.wait_sent("payments")
+        self.until("the row has waited", lambda: first.metrics().get("oldest_unsent_age_seconds", 0) > 3)
+        self.assertEqual((self.end(), self.db.query(batches)), (1, before))
+        self.resume()
+        second.wait_idle()
         self.assert_stream("tea", "milk")
 
+    def test_stream_is_renamed_without_a_repeat(self):
+        self.send("tea")
+        self.publish("milk")
+        self.pyramid("stream", "cursor", "set", "payments", "outbox", self.cursor())
+        self.db.run_script("""
+            BEGIN;
+            UPDATE pyramid_outbox SET stream = 'payments' WHERE stream = 'orders';
+            UPDATE pyramid_outbox_batches SET stream = 'payments' WHERE stream = 'orders';
+            COMMIT""")
+        self.start_pusher(streams="payments")
+        self.wait_sent("payments")
+        self.assert_stream("milk", stream="payments")
 
-class Copies(WriterTest):
-    def test_killed_copies_behind_pgbouncer_keep_a_key_in_order(self):
+
+class Visibility(PooledTest):
+    is_pooled = False
+
+    def test_metrics_count_rows_that_the_writer_has_not_taken(self):
+        pusher = self.start_pusher()
+        pusher.wait_idle()
+        self.writer.kill()
+        self.writer.wait()
+        self.publish("tea", "milk")
+        self.age("1:00")
+        self.publish("rice")
+        self.until("the metrics show three rows", lambda: pusher.metrics().get("unsent_rows") == 3)
+        self.assertIn(int(pusher.metrics()["oldest_unsent_age_seconds"]), range(3600, 7200))
+        pusher.wait_error("UNAVAILABLE")
+        self.publish(*["salt"] * 10_000)
+        self.until("the count ends at its limit", lambda: pusher.metrics().get("unsent_rows") == 10_000)
+        self.start_writer()
+        pusher.wait_idle()
+        self.assertEqual(self.end(), 10_003)
+
+    def test_database_outage_stops_nothing_else(self):
+        consumer_db = self.start_consumer()
+        self.publish('{"customer":"ann","cents":1}')
+        pusher = self.start_pusher(TO_CONSUMER)
+        pusher.wait_idle()
+        self.server.crash()
+        pusher.wait_error("DATABASE")
+        self.until("the backlog is unknown", lambda: not {"unsent_rows", "oldest_unsent_age_seconds"} & pusher.metrics().keys())
+
+        self.api.post(f"http://127.0.0.1:{pusher.local_port}/v1/streams/orders/records", content='{"customer":"ann","cents":10}').raise_for_status()
+        self.wait_applied("orders")
+        self.assertEqual(consumer_db.query("SELECT * FROM totals"), [("ann", 11)])
+        self.api.get(f"http://{pusher.ops}/readyz").raise_for_status()
+
+        self.server.start(self.server.data)
+        self.publish('{"customer":"ann","cents":100}')
+        self.wait_for_records(3)
+        self.wait_applied("orders")
+        self.assertEqual(consumer_db.query("SELECT * FROM totals"), [("ann", 111)])
+
+    def test_idle_pod_sends_at_most_ten_queries_per_second(self):
+        def query_count():
+            return len(re.findall("LOG:  (statement|execute)", (self.directory / "log").read_text()))
+
+        streams = ["orders", "payments", "refunds"]
+        self.pyramid("stream", "create", *streams[1:])
+        self.server.admin.run_script("ALTER SYSTEM SET autovacuum = off; SELECT pg_reload_conf(); ALTER ROLE app SET log_statement = 'all'")
+        for stream in streams:
+            self.publish("tea", stream=stream)
+        self.start_pusher(streams=",".join(streams))
+        for stream in streams:
+            self.wait_sent(stream)
+        self.archive_batches()
+
+        next_transaction = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
+        before = self.server.admin.value(next_transaction)
+        # A slow machine can only lower this rate.
+        start = time.monotonic()
+        first = query_count()
+        count = self.until("the pusher has sent 100 queries", lambda: (count := query_count() - first) > 100 and count)
+        self.assertLessEqual(count / (time.monotonic() - start), 10)
+        self.assertEqual(self.server.admin.value(next_transaction), before, "an idle pusher writes")
+        self.assertEqual(self.server.admin.value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'"), 1)
+
+
+class Pods(PooledTest):
+    def test_killed_pods_keep_a_key_in_order(self):
         def change(client):
             with self.db.connect() as connection:
                 for _ in range(25):
                     with connection.transaction():
                         (version,) = connection.execute("UPDATE things SET version = version + 1 RETURNING version").fetchone()
-                        connection.execute("INSERT INTO outbox (key, value) VALUES ('thing', %s)", [str(version)])
+                        connection.execute("SELECT pyramid_publish('orders', 'thing', %s)", [str(version)])
 
         self.db.query("CREATE TABLE things AS SELECT 0 AS version")
-        pooled = PgBouncer(self, self.server).database()
-        copies = [self.start_copy(pooled) for _ in range(3)]
+        pushers = [self.start_pusher() for _ in range(3)]
         with ThreadPoolExecutor() as clients:
             for committed in range(0, 400, 100):
                 changes = clients.map(change, range(4))
                 self.wait_for_records(committed + 1)
-                self.assertEqual([it.poll() for it in copies], [None] * 3, self.logged())
-                copies.pop(0).kill()
-                copies.append(self.start_copy(pooled))
+                pushers.pop(0).kill()
+                pushers.append(self.start_pusher())
                 list(changes)
-        self.wait_for_records(400)
-        self.send()
+        self.wait_sent()
         self.assert_stream(*map(str, range(1, 401)))
 
-    def test_silent_node_blocks_neither_other_copies_nor_vacuum(self):
-        def is_waiting():
-            return self.db.query("SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND client_addr = %s", [node.address])
-
-        def vacuum_frees_all():
-            self.db.query("VACUUM stock")
-            return self.db.value("SELECT pg_relation_size('stock')") == 0
-
-        node = Node(self)
-        with self.db.connect(autocommit=False) as blocker:
-            # The node goes silent while it has the outbox's lock.
-            blocker.execute("LOCK outbox; INSERT INTO outbox (value) VALUES ('tea')")
-            node.start_python(PROGRAM, env=self.db.environment(PYRAMID_PUSHER=f"http://{HOST}:7410"))
-            self.until("the node is in a statement", is_waiting)
-            node.silence()
-        copies = [self.start_copy() for _ in range(2)]
-        self.insert("milk")
-        self.wait_for_records(2)
-        self.db.run_script("CREATE TABLE stock AS SELECT generate_series(1, 10000) AS item; DELETE FROM stock")
-        self.until("VACUUM removes all dead rows", vacuum_frees_all)
-        self.db.run_script("SET statement_timeout = '120s'; CREATE INDEX CONCURRENTLY ON stock (item)")
-
-        # For the node, it is the database that has gone silent.
-        self.until("the node gives up its connection", lambda: "retrying after OperationalError" in self.logged())
-        for copy in copies:
-            copy.kill()
-        node.reconnect()
-        self.insert("rice")
-        self.wait_for_records(3)
-        self.assert_stream("tea", "milk", "rice")
-
-    def test_first_successful_use_fixes_the_stream_and_the_cursor(self):
-        self.assert_stops("NOT_FOUND", STREAM="typo")
+    def test_new_cursor_name_needs_the_value_of_the_old_one(self):
         self.send("tea")
-        self.pyramid("stream", "create", "other")
-        for variable in ["STREAM", "CURSOR"]:
-            self.assert_stops("belongs to STREAM=orders and CURSOR=outbox", **{variable: "other"})
-        self.assertEqual(self.records("other"), [])
+        self.publish("milk")
+        self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'typo'")
+        with self.stopped("DESTINATION_CHANGED", 'sent to the stream and cursor "orders outbox"'):
+            self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'outbox'")
 
-        self.pyramid("stream", "cursor", "set", "orders", "new", self.outbox.read_cursor())
-        self.db.query("UPDATE outbox_destination SET cursor = 'new'")
-        self.insert("milk")
-        self.start_copy(CURSOR="new", http_proxy="http://127.0.0.1:1")
-        self.wait_for_records(2)
-        self.assert_stream("tea", "milk")
-        self.assertIn("starting with the stream orders and the cursor new", self.logged())
+        pusher = self.start_pusher()
+        self.pause(pusher)
+        self.publish("rice")
+        self.pyramid("stream", "cursor", "set", "orders", "outbox-eu", self.cursor())
+        self.follow_guide("SET cursor = 'outbox-eu'")
+        self.resume()
+        self.wait_sent()
+        self.assert_stream("tea", "milk", "rice")
 
     def test_each_database_needs_its_own_cursor(self):
         other = self.create_database("other")
-        other.query("INSERT INTO outbox (value) VALUES ('other')")
-        self.insert("tea")
+        self.publish("other", db=other)
+        self.publish("tea")
         backup = self.db.dump()
         self.send()
-        self.assert_stops("came from another database", other)
-        self.start_copy(other, CURSOR="other")
-        self.wait_for_records(2)
+        with self.stopped("CURSOR_UNKNOWN", "came from another database", db=other):
+            other.run_script(from_guide("SET cursor = 'outbox-eu'"))
         self.pyramid("stream", "append", "orders", "plain")
         self.send("milk")
         self.db.run_script(backup)
@@ -292,85 +505,261 @@ class Copies(WriterTest):
         self.assert_stream("tea", "other", "plain", "milk", "rice")
 
 
-class Failovers(WriterTest):
-    def test_one_process_outlasts_failovers_of_both_sides(self):
-        self.send("tea")
-        self.insert("milk")
-        standby = self.server.lagging_standby()
-        copy = self.start_copy()
-        self.insert("lost")
-        self.wait_for_records(3)
-        lost = self.db.value("SELECT mark::text FROM outbox WHERE value = 'lost'")
-        self.server.fail_over(standby)
-        self.insert("tea", "rice")
-        self.wait_for_records(5)
-        self.assert_stream("tea", "milk", "lost", "tea", "rice")
-        self.assertEqual(re.findall("has lost the transaction .* mark (.*)", self.logged()), [lost])
+class SilentNodes(PooledTest):
+    @contextmanager
+    def silenced_in(self, function):
+        """Starts a pusher on a node, which goes silent while the database runs this function for it."""
+        # Unlike a lock, this gate has no timeout.
+        self.db.run_script(f"""
+            CREATE FUNCTION gate() RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
+                WHILE strpos(current_query(), '{function}') > 0 AND NOT pg_try_advisory_xact_lock_shared(1) LOOP
+                    PERFORM pg_sleep(0.05);
+                END LOOP;
+                RETURN true;
+            END $$;
+            CREATE POLICY gate ON pyramid_outbox USING (gate());
+            ALTER TABLE pyramid_outbox ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY""")
+        node = Node(self)
+        with holding(self.db, "SELECT pg_advisory_lock(1)"):
+            pusher = self.start_pusher(node=node)
+            self.until("the node is in the function", lambda: self.db.query("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
+            node.silence()
+        yield pusher
+        node.reconnect()
 
-        # The program sleeps through this recovery, and no new row prompts it afterwards.
+    def assert_vacuum_works(self):
+        def vacuum_frees_all():
+            self.db.query("VACUUM stock")
+            return self.db.value("SELECT pg_relation_size('stock')") == 0
+
+        self.db.run_script("CREATE TABLE stock AS SELECT generate_series(1, 10000) AS item; DELETE FROM stock")
+        self.until("VACUUM removes all dead rows", vacuum_frees_all)
+        self.db.run_script("SET statement_timeout = '120s'; CREATE INDEX CONCURRENTLY ON stock (item)")
+
+    def test_node_with_the_lock_blocks_neither_pods_nor_vacuum(self):
+        self.publish("tea")
+        with self.silenced_in("pyramid_outbox_next_batch") as silent:
+            others = [self.start_pusher() for _ in range(2)]
+            self.publish("milk")
+            self.wait_for_records(2)
+            self.assert_vacuum_works()
+            # For the node, it is the database that has gone silent.
+            silent.wait_logged(CANNOT_SEND, reason="DATABASE")
+            for pusher in others:
+                pusher.kill()
+        self.publish("rice")
+        self.wait_sent()
+        self.assert_stream("tea", "milk", "rice")
+
+    def test_node_that_stops_reading_loses_its_snapshot(self):
+        self.publish("x" * CONTENT_BYTES_MAX)
+        with self.silenced_in("pyramid_outbox_records"):
+            self.assert_vacuum_works()
+        self.wait_sent()
+        self.assertEqual(self.end(), 1)
+
+
+class SilentNodesWithoutPooler(SilentNodes):
+    is_pooled = False
+
+
+class Promotions(PooledTest):
+    """The database fails over to a streaming standby, at another address."""
+
+    def setUp(self):
+        super().setUp()
+        self.standby = StreamingStandby(self.server)
+        self.ports = [self.standby.port, self.server.port]
+
+    def url(self, db):
+        hosts = ",".join(f"{HOST}:{port}" for port in self.ports)
+        return super().url(db) if self.is_pooled else f"postgresql://app@{hosts}/shop"
+
+    def fail_over(self):
+        self.server.crash()
+        self.pooler.switch_to(self.standby)
+        self.standby.promote()
+        self.server = self.standby
+        self.db = PostgreSQLDatabase(self.server, "shop")
+
+    def test_one_pusher_outlasts_failovers_of_both_sides(self):
+        self.send("tea")
+        self.publish("milk")
+        self.standby.fall_behind()
+        pusher = self.start_pusher()
+        lost = self.publish("lost")
+        self.wait_for_records(3)
+        self.fail_over()
+        self.publish("tea", "rice")
+        self.wait_sent()
+        self.assert_stream("tea", "milk", "lost", "tea", "rice")
+        self.assertEqual([it["mark"] for it in pusher.events("the database has lost the transaction of a record")], lost)
+
+        # The pusher sleeps through this recovery, and no new row prompts it afterwards.
         self.archive()
-        self.send("salt")
-        copy.send_signal(signal.SIGSTOP)
+        self.publish("salt")
+        self.wait_sent()
+        pusher.process.send_signal(signal.SIGSTOP)
         self.recover_writer()
         self.assertEqual(self.end(), 5)
-        copy.send_signal(signal.SIGCONT)
+        pusher.process.send_signal(signal.SIGCONT)
         self.wait_for_records(6)
 
         self.recover_writer()
-        self.insert("oil")
-        self.wait_for_records(7)
+        self.publish("oil")
+        self.wait_sent()
         self.assert_stream("tea", "milk", "lost", "tea", "rice", "salt", "oil")
 
     def test_both_sides_lose_different_commits(self):
-        self.insert("in both")
-        standby = self.server.lagging_standby()
+        self.publish("in both")
+        self.standby.fall_behind()
         self.send("only in the stream")
         self.archive()
         self.send("in neither")
-        self.server.fail_over(standby)
-        self.insert("only in the database")
+        self.fail_over()
+        self.publish("only in the database")
         self.recover_writer()
         self.send()
         self.assert_stream("in both", "only in the stream", "only in the database")
 
+    def test_consumer_is_exact_after_a_failover_under_load(self):
+        def place_orders(customer):
+            while not is_done.wait(0.01):
+                with suppress(psycopg.OperationalError), self.db.connect(autocommit=False) as db:
+                    [number] = db.execute("UPDATE customers SET orders = orders + 1 WHERE name = %s RETURNING orders", [customer]).fetchone()
+                    db.execute("SELECT pyramid_publish('orders', %s, %s)", [customer, Json({"customer": customer, "cents": number})])
+
+        def wait_for_more_records():
+            self.wait_for_records(self.end() + 50)
+
+        customers = ["ann", "bob", "eve"]
+        self.db.query("CREATE TABLE customers AS SELECT unnest(%s::text[]) AS name, 0 AS orders", [customers])
+        consumer_db = self.start_consumer()
+        pushers = [self.start_pusher(TO_CONSUMER) for _ in range(2)]
+        is_done = threading.Event()
+        with ThreadPoolExecutor() as clients:
+            try:
+                results = clients.map(place_orders, customers)
+                wait_for_more_records()
+                self.standby.fall_behind()
+                wait_for_more_records()
+                self.fail_over()
+                wait_for_more_records()
+                pushers[0].kill()
+                wait_for_more_records()
+            finally:
+                is_done.set()
+            list(results)
+        self.wait_sent()
+        self.wait_applied("orders")
+
+        # The stream has each surviving order once, and also those that the failover has lost.
+        records = self.records("orders")
+        marks = [headers_of(it)["outbox-mark"] for it in records]
+        self.assertEqual(len(marks), len(set(marks)))
+        surviving = {mark for (mark,) in self.db.query("SELECT mark::text FROM pyramid_outbox")}
+        totals = dict(consumer_db.query("SELECT * FROM totals"))
+        for customer, count in self.db.query("SELECT * FROM customers"):
+            orders = [(mark, json.loads(it["value"])["cents"]) for mark, it in zip(marks, records) if it["key"] == customer]
+            self.assertEqual([cents for mark, cents in orders if mark in surviving], list(range(1, count + 1)))
+            self.assertEqual(totals[customer], sum(cents for _, cents in orders))
+
+
+class PromotionsWithoutPooler(Promotions):
+    is_pooled = False
+
+
+class Restores(PooledTest):
+    def ship_first_chunk(self):
+        self.pyramid("stream", "seal", "orders")
+        [chunk] = self.until("the chunk is shipped", lambda: list((self.directory / ".pyramid").rglob("*.pyc")))
+        return chunk
+
+    def test_dump_is_loaded_during_a_pause(self):
+        self.send("tea")
+        self.publish("milk")
+        backup = self.db.dump()
+        pushers = [self.start_pusher() for _ in range(2)]
+        self.publish("lost")
+        self.wait_sent()
+        self.pause(*pushers)
+        self.db.run_script(backup)
+        self.publish("rice")
+        self.resume()
+        self.wait_sent()
+        self.assert_stream("tea", "milk", "lost", "rice")
+
+    def test_half_loaded_dump_is_left_alone_without_a_pause(self):
+        self.send("tea")
+        self.publish("milk")
+        sections = [run(program("pg_dump"), f"--section={it}", self.db.url) for it in ["pre-data", "data", "post-data"]]
+        self.send()
+        self.db = self.server.create_database("restored")
+        with self.stopped("NOT_INSTALLED", "the outbox is not installed") as pusher:
+            self.db.run_script(sections[0])
+            self.until("the pusher sees the tables", lambda: "is incomplete" in pusher.wait_error("NOT_INSTALLED"))
+            self.db.run_script(sections[1])
+            self.publish("rice")
+            later = self.start_pusher()
+            self.assertIn("is incomplete", later.wait_error("NOT_INSTALLED"))
+            self.db.run_script(sections[2])
+        self.assert_stream("tea", "milk", "rice")
+
+    def test_missing_outbox_needs_only_the_migration(self):
+        schema = run(program("pg_dump"), "--schema-only", self.db.url)
+        for name, script, message in [("empty", "", "is not installed"), ("copy", schema, "is incomplete")]:
+            self.db = self.server.create_database(name)
+            self.db.run_script(script)
+            with self.stopped("NOT_INSTALLED", message):
+                self.follow_guide("pyramid sql postgresql")
+        self.send("tea")
+        self.assert_stream("tea")
+
     def test_same_number_and_last_row_do_not_identify_a_batch(self):
         def insert(row_id, value):
-            self.db.query("INSERT INTO outbox (id, value) OVERRIDING SYSTEM VALUE VALUES (%s, %s)", [row_id, value])
+            self.db.query("INSERT INTO pyramid_outbox (id, stream, value) OVERRIDING SYSTEM VALUE VALUES (%s, 'orders', %s)", [row_id, value])
 
-        insert(2, "milk")
+        insert(2, b"milk")
         backup = self.db.dump()
-        insert(1, "tea")
+        insert(1, b"tea")
         self.send()
         self.db.run_script(backup)
-        insert(1, "tea")
-        # A copy that read the cursor before the append forms batch 1 again, with equal ids and values.
-        self.db.query("SELECT outbox_next_batch('orders', 'outbox', '')")
+        insert(1, b"tea")
+        # A Pod that read the cursor before the append forms batch 1 again, with equal ids and values.
+        self.db.query("SELECT pyramid_outbox_next_batch('orders', 'orders outbox', '')")
         self.send()
         self.assert_stream("tea", "milk", "tea")
 
     def test_trim_stops_it_only_if_the_records_are_needed(self):
         self.send("tea")
         self.pyramid("stream", "trim", "orders", "1", "--yes")
-        self.insert("milk", "rice")
+        self.publish("milk", "rice")
         backup = self.db.dump()
         self.send()
         self.db.run_script(backup)
         self.send("salt")
         self.assert_stream("milk", "rice", "salt")
+        newer_backup = self.db.dump()
 
         self.pyramid("stream", "trim", "orders", "2", "--yes")
-        self.assertEqual([it["value"] for it in self.outbox.read_records(0)], ["rice", "salt"])
         self.db.run_script(backup)
-        self.assert_stops("cannot tell which rows were sent")
-        self.continue_after_batch(-1)
+        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent") as pusher:
+            self.pause(pusher)
+            self.db.run_script(newer_backup)
+            self.resume()
+        self.assert_stream("rice", "salt")
+
+        self.db.run_script(backup)
+        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
+            self.continue_after_batch(-1)
         self.assert_stream("rice", "salt", "milk", "rice")
 
     def test_erased_row_is_never_sent_again(self):
+        self.send("first")
         for batch in ["secret tea milk", "tea secret milk", "tea milk secret", "secret secret"]:
             with self.subTest(batch):
                 for value in batch.split():
-                    key = "customer-4711" if value == "secret" else "customer-17"
-                    self.db.query("INSERT INTO outbox (key, value) VALUES (%s, %s)", [key, value])
+                    self.publish(value, key="customer-4711" if value == "secret" else "customer-17")
                 backup = self.db.dump()
                 self.send()
                 end = self.end()
@@ -379,47 +768,65 @@ class Failovers(WriterTest):
                 self.assertEqual(self.end(), end)
 
                 self.db.run_script(backup)
-                self.assert_stops("cannot tell which rows were sent")
-                self.db.run_script(GUIDE_SQL[1])
-                self.continue_after_batch(-1)
-                self.assertEqual([it["value"] for it in self.outbox.read_records(end)], batch.replace("secret", "").split())
+                with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
+                    self.follow_guide("customer-4711', 'UTF8')")
+                    self.continue_after_batch(-1)
+                self.assertEqual(self.values_from(end), batch.replace("secret", "").split())
 
     def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
         def is_known_loss():
             with self.api.stream("GET", "/streams/orders/records") as response:
                 return '"next_offset"' in next(response.iter_lines())
 
-        self.insert("tea")
+        self.publish("tea")
         old_backup = self.db.dump()
         self.send()
         chunk = self.ship_first_chunk()
         # After this, neither the WAL nor the archive can rebuild the chunk.
         self.recover_writer("--from-chunks")
         self.continue_after_batch(-1)
-        self.insert("milk", "rice", "salt")
+        self.publish("milk", "rice", "salt")
         backup = self.db.dump()
         self.send()
         chunk.unlink()
 
         self.db.run_script(old_backup)
-        self.assert_stops("(cannot tell which rows were sent|DAMAGED)")
+        pusher = self.start_pusher()
+        self.until("the pusher stops", lambda: pusher.metrics().get("error") in ["CURSOR_UNKNOWN", "DAMAGED"])
         self.until("the loss is known", is_known_loss)
+        pusher.kill()
+        self.assertEqual(self.end(), 4)
         self.db.run_script(backup)
         self.send("oil")
-        self.assertEqual([it["value"] for it in self.outbox.read_records(0)], ["milk", "rice", "salt", "oil"])
+        self.assertEqual(self.values_from(1), ["milk", "rice", "salt", "oil"])
 
     def test_it_stops_if_the_stream_lacks_expired_rows(self):
-        self.send("tea")
-        self.archive()
-        self.send("milk")
+        objects = self.directory / ".pyramid/objects"
+        pusher = self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
+        self.writer.send_signal(signal.SIGSTOP)
+        lagging_copy = shutil.copytree(objects, self.directory / "copy")
+        self.writer.send_signal(signal.SIGCONT)
+        self.publish("milk")
+        self.archive_batches()
         self.age("24:00")
-        self.send("rice")
+        self.publish("rice")
+        self.wait_sent()
+        self.wait_for_rows("rice")
+        pusher.kill()
+
+        self.writer.kill()
+        self.writer.wait()
+        shutil.rmtree(objects)
+        lagging_copy.rename(objects)
         self.recover_writer()
-        self.assert_stops("have expired: the cursor is 1:")
-        self.pyramid("stream", "rm", "orders", "--yes")
-        self.pyramid("stream", "create", "orders")
-        self.assert_stops("have expired: the cursor is missing")
-        self.continue_after_batch(0)
+        with self.stopped("ROWS_EXPIRED", "have expired: the cursor is 1:") as pusher:
+            self.pyramid("stream", "rm", "orders", "--yes")
+            self.pyramid("stream", "create", "orders")
+            self.until("the cursor is missing", lambda: "the cursor is missing" in pusher.wait_error("ROWS_EXPIRED"))
+            self.assert_stream()
+            self.continue_after_batch(0)
         self.assert_stream("rice")
 
     def test_lost_cursor_is_set_from_the_last_record(self):
@@ -427,171 +834,49 @@ class Failovers(WriterTest):
         self.ship_first_chunk()
         self.send("milk")
         self.recover_writer("--from-chunks")
-        self.assert_stops("CURSORS_LOST")
-        name = self.outbox.header(self.records("orders")[-1], "outbox-batch").split()[0]
-        self.pyramid("stream", "cursor", "set", "orders", "outbox", name)
-        self.send()
+        with self.stopped("CURSORS_LOST"):
+            name = headers_of(self.records("orders")[-1])["outbox-batch"].split()[0]
+            self.pyramid("stream", "cursor", "set", "orders", "outbox", name)
         self.assert_stream("tea", "milk")
 
 
-class Functions(OutboxTest):
+class Functions(DatabaseTest):
     def test_round_reads_few_rows_of_a_large_table(self):
-        def rows_read():
+        def rows_read(call):
             """Counts the table rows and index entries that one call reads."""
             with self.db.connect(autocommit=False) as connection:
-                connection.execute("SELECT outbox_records(batch_name) FROM outbox_next_batch('orders', 'outbox', '20000:x')")
-                count = "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'outbox%'"
+                connection.execute(f"SELECT * FROM {call}")
+                count = "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'pyramid_outbox%'"
                 return connection.execute(count).fetchone()[0]
 
+        poll = "pyramid_outbox_poll(1, '{orders}', '{20000:x}', true)"
+        send = "pyramid_outbox_next_batch('orders', 'orders outbox', '20000:x'), pyramid_outbox_records('orders', batch_name, bytes)"
+        expire = "pyramid_outbox_expire('orders', '20000:x')"
         # The statistics have 15 expired batches, and no waiting rows.
         self.db.run_script("""
-            INSERT INTO outbox_batches SELECT n, n || ':x', 1, now() - (n <= 15)::int * interval '25h' FROM generate_series(1, 20000) n;
-            INSERT INTO outbox (value, batch) SELECT 'sent', generate_series(1, 20000);
-            ANALYZE outbox, outbox_batches""")
-        for oldest in [10, 15, 15]:
-            self.assertLess(rows_read(), 200)
-            self.assertEqual(self.db.value("SELECT min(number) FROM outbox_batches"), oldest)
-        self.assertIn(rows_read(), range(1, 30))
-        self.db.query("INSERT INTO outbox (value) SELECT 'backlog' FROM generate_series(1, 20000)")
-        self.assertIn(rows_read(), range(1000, 10_000))
+            INSERT INTO pyramid_outbox_batches
+            SELECT 'orders', n, n || ':x', 1, 'orders outbox', now(), now() - (n <= 15)::int * interval '25h' FROM generate_series(0, 20000) n;
+            INSERT INTO pyramid_outbox (stream, value, batch) SELECT 'orders', 'sent', generate_series(1, 20000);
+            ANALYZE pyramid_outbox, pyramid_outbox_batches""")
+        for _ in range(3):
+            self.assertLess(rows_read(expire), 200)
+            self.assertEqual(self.db.value("SELECT min(number) FROM pyramid_outbox_batches"), 15)
+        for call in [poll, send]:
+            self.assertIn(rows_read(call), range(1, 30), call)
+
+        self.db.query("INSERT INTO pyramid_outbox (stream, value) SELECT 'other', 'backlog' FROM generate_series(1, 50000)")
+        self.assertIn(rows_read(send), range(1, 30))
+        self.assertIn(rows_read(poll.replace("true", "false")), range(1, 30))
+        self.assertIn(rows_read(poll), range(10_000, 10_100))
+        self.db.query("INSERT INTO pyramid_outbox (stream, value) SELECT 'orders', 'backlog' FROM generate_series(1, 20000)")
+        self.assertIn(rows_read(send), range(1000, 10_000))
 
     def test_repeated_migration_does_not_conflict_with_inserts(self):
         with self.db.connect(autocommit=False) as application:
-            application.execute("INSERT INTO outbox (value) VALUES ('tea')")
-            self.db.run_script(f"SET lock_timeout = '10s'; {MIGRATION}")
+            application.execute("SELECT pyramid_publish('orders', value => 'tea')")
+            self.db.run_script(f"SET lock_timeout = '10s'; {self.pyramid('sql', 'postgresql')}")
 
     def test_higher_isolation_level_is_refused(self):
         self.db.query("ALTER ROLE app SET default_transaction_isolation = 'repeatable read'")
-        self.assertRaisesRegex(psycopg.errors.RaiseException, "read committed", self.db.query, "SELECT outbox_next_batch('orders', 'outbox', '')")
-
-    def test_client_that_stops_reading_loses_its_snapshot(self):
-        def backends(condition):
-            return self.db.query(f"SELECT 1 FROM pg_stat_activity WHERE client_addr = %s AND {condition}", [node.address])
-
-        self.db.query("INSERT INTO outbox (value) VALUES (repeat('x', %s))", [VALUE_BYTES_MAX])
-        name = self.db.value("SELECT batch_name FROM outbox_next_batch('orders', 'outbox', '')")
-        node = Node(self)
-        with self.db.connect(autocommit=False) as blocker:
-            blocker.execute("LOCK outbox")
-            node.start("psql", self.db.url, "--command", f"SELECT * FROM outbox_records('{name}')")
-            self.until("the node is in the statement", lambda: backends("wait_event_type = 'Lock'"))
-            node.silence()
-        self.until("the snapshot is released", lambda: not backends("backend_xmin IS NOT NULL"))
-
-
-class FakeStream:
-    """A stream with one cursor, whose recovery takes no time."""
-
-    def __init__(self):
-        self.history = [SimpleNamespace(cursor="", records=[])]
-
-    @property
-    def records(self):
-        return self.history[-1].records
-
-    def append(self, records, cursor=None):
-        self.history.append(SimpleNamespace(cursor=cursor or self.history[-1].cursor, records=self.records + records))
-
-    def respond(self, request):
-        if request.method == "POST":
-            cursor = self.history[-1].cursor
-            if request.headers.get("Pyramid-Cursor-Base", "") != cursor:
-                return httpx.Response(409, json={"reason": "WRONG_CURSOR", "cursor_value": cursor or None})
-            if request.content:
-                self.append(list(map(json.loads, request.content.splitlines())), request.headers["Pyramid-Cursor-Next"])
-            return httpx.Response(200, json={"cursor_value": self.history[-1].cursor or None})
-        if offset := request.url.params.get("offset"):
-            return httpx.Response(200, text="\n".join(map(json.dumps, self.records[int(offset):])))
-        return httpx.Response(200, json={"first_offset": 0, "next_offset": len(self.records)})
-
-
-class Crash(Exception):
-    pass
-
-
-class Simulation:
-    """Runs random events, also between any two calls of a round. The old primary stays reachable."""
-
-    TABLES = ["outbox_batches", "outbox"]
-
-    def __init__(self, outbox, databases, seed):
-        self.outbox = outbox
-        self.databases = list(databases)
-        self.random = random.Random(seed)
-        self.values = itertools.count()
-        self.stream = FakeStream()
-        self.is_calm = False
-        outbox.pyramid = httpx.Client(transport=httpx.MockTransport(lambda request: self.call(self.stream.respond, request)))
-        self.primary.execute("DELETE FROM outbox; DELETE FROM outbox_batches WHERE number > 0")
-        self.snapshots = []
-        self.replicate()
-        self.fail_over()
-
-    @property
-    def primary(self):
-        return self.databases[0]
-
-    def step(self):
-        weights = {self.insert: 6, self.run_round: 10, self.replicate: 3, self.fail_over: 2, self.recover: 1, self.append_other: 1}
-        self.random.choices(list(weights), weights.values())[0]()
-
-    def call(self, function, *arguments):
-        while not self.is_calm and self.random.random() < 0.15:
-            self.step()
-        result = function(*arguments)
-        if not self.is_calm and self.random.random() < 0.05:
-            raise Crash
-        return result
-
-    def insert(self):
-        # Ids are committed out of order and used again, but they ascend within a key.
-        key = self.random.choice("abc")
-        self.primary.execute(
-            "INSERT INTO outbox (id, key, value) OVERRIDING SYSTEM VALUE SELECT count(*) * 3 + ascii(%s), %s, %s FROM outbox WHERE key = %s",
-            [key, key, f"{key}{next(self.values):04}", key])
-
-    def run_round(self):
-        [db] = self.random.choices(self.databases, [4, 1])
-        with suppress(Crash):
-            self.outbox.run_round(SimpleNamespace(execute=lambda *arguments: self.call(db.execute, *arguments)))
-
-    def replicate(self):
-        self.snapshots.append({it: self.primary.execute(f"SELECT json_agg(t)::text FROM {it} t").fetchone() for it in self.TABLES})
-
-    def lose_some(self, history):
-        del history[max(1, len(history) - self.random.randrange(4)):]
-
-    def fail_over(self):
-        self.lose_some(self.snapshots)
-        self.databases.reverse()
-        for table, rows in self.snapshots[-1].items():
-            self.primary.execute(f"DELETE FROM {table}")
-            self.primary.execute(f"INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT * FROM json_populate_recordset(NULL::{table}, %s)", rows)
-
-    def recover(self):
-        self.lose_some(self.stream.history)
-
-    def append_other(self):
-        """Appends the record of another producer, which may have copied the headers of an earlier one."""
-        self.stream.append([{"headers": self.random.choice([{"headers": []}, *self.stream.records])["headers"]}])
-
-    def appended(self):
-        return [field_bytes(it, "value").decode() for it in self.stream.records if "value_base64" in it]
-
-
-class RandomFailovers(OutboxTest):
-    def test_each_surviving_row_is_appended_once_and_in_order(self):
-        databases = [self.enterContext(it.connect()) for it in [self.db, self.create_database("standby")]]
-        for seed in range(40):
-            with self.subTest(seed=seed):
-                simulation = Simulation(self.outbox, databases, seed)
-                for _ in range(60):
-                    simulation.step()
-                before = simulation.appended()
-                simulation.is_calm = True
-                self.run_until_idle(simulation.primary)
-
-                rows = [value for (value,) in simulation.primary.execute("SELECT value FROM outbox ORDER BY value")]
-                self.assertCountEqual(simulation.appended(), {*before, *rows})
-                surviving = [it for it in simulation.appended() if it in rows]
-                self.assertEqual(sorted(surviving, key=lambda value: value[0]), rows)
+        self.assertRaisesRegex(psycopg.errors.InvalidTransactionState, "read committed",
+                               self.db.query, "SELECT pyramid_outbox_next_batch('orders', 'orders outbox', '')")

@@ -1,0 +1,216 @@
+"""Runs real pushers through random failovers of the database and recoveries of the Writer.
+
+A proxy holds each call of a pusher, so that events also happen between any two calls. A seed fixes
+the random numbers, but not the order in which the pushers call.
+"""
+
+import itertools
+import json
+import queue
+import random
+import socket
+import struct
+import threading
+from contextlib import suppress
+from dataclasses import dataclass
+
+from fixtures import HOST, PORTS, PgBouncer, PostgreSQLDatabase
+from outbox import OutboxTest
+
+SEEDS = 40
+PUSHERS = 3
+PROTOCOL_VERSION = 3 << 16
+SSL_REQUEST = struct.pack("!I", 80877103)
+
+
+def read_exactly(reader, length):
+    data = reader.read(length)
+    if len(data) < length:
+        raise ConnectionError("the connection has ended")
+    return data
+
+
+def read_packet(reader):
+    """Returns the body of a packet of PostgreSQL's protocol, whose length includes itself."""
+    return read_exactly(reader, int.from_bytes(read_exactly(reader, 4)) - 4)
+
+
+def packet(body):
+    return struct.pack("!I", len(body) + 4) + body
+
+
+def read_messages(reader, last_types):
+    """Returns all messages up to one that has one of these types."""
+    messages = b""
+    while True:
+        message_type = read_exactly(reader, 1)
+        messages += message_type + packet(read_packet(reader))
+        if message_type in last_types:
+            return messages
+
+
+class Backend:
+    """A database behind PgBouncer: `sql` is for the test, and `call` for the requests of pushers."""
+
+    def __init__(self, test, pooler, db):
+        self.sql = test.enterContext(db.connect())
+        self.socket = test.enterContext(socket.create_connection((HOST, pooler.port)))
+        self.reader = self.socket.makefile("rb")
+        self.greeting = self.call(packet(struct.pack("!I", PROTOCOL_VERSION) + f"user\0app\0database\0{db.name}\0\0".encode()))
+
+    def call(self, request):
+        self.socket.sendall(request)
+        return read_messages(self.reader, b"Z")
+
+
+@dataclass
+class Client:
+    socket: socket.socket
+    backend: Backend | None = None
+
+
+class Proxy:
+    """Accepts connections, and queues each call with its client. A call ends with Query or Sync."""
+
+    def __init__(self, test, greeting):
+        port = next(PORTS)
+        self.url = f"postgresql://app@{HOST}:{port}/shop"
+        self.greeting = greeting
+        self.calls = queue.Queue()
+        self.listener = test.enterContext(socket.create_server((HOST, port)))
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self):
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=self.receive, args=[Client(self.listener.accept()[0])], daemon=True).start()
+
+    def receive(self, client):
+        with suppress(OSError), client.socket, client.socket.makefile("rb") as reader:
+            while read_packet(reader) == SSL_REQUEST:
+                client.socket.sendall(b"N")
+            client.socket.sendall(self.greeting)
+            while True:
+                self.calls.put((client, read_messages(reader, b"QS")))
+
+
+class Simulation:
+    """A failover replaces the tables of the other database with an earlier state. The old primary stays reachable."""
+
+    TABLES = ["pyramid_outbox_settings", "pyramid_outbox_batches", "pyramid_outbox"]
+    CALLS_PER_ROUND = 4
+
+    def __init__(self, test, seed):
+        pooler = PgBouncer(test, test.server)
+        self.test = test
+        self.databases = [Backend(test, pooler, it) for it in [test.db, test.create_database("standby")]]
+        self.proxy = Proxy(test, self.primary.greeting)
+        self.random = random.Random(seed)
+        self.values = itertools.count()
+        self.held_calls = 0
+        self.is_calm = False
+        self.snapshots = []
+        self.replicate()
+        self.fail_over()
+        test.archive()
+        for _ in range(PUSHERS):
+            test.start_pusher(url=self.proxy.url)
+
+    @property
+    def primary(self):
+        return self.databases[0]
+
+    def step(self):
+        weights = {self.insert: 6, self.run_round: 10, self.replicate: 3, self.fail_over: 2,
+                   self.test.archive: 2, self.test.recover_writer: 1, self.append_other: 1}
+        self.random.choices(list(weights), weights.values())[0]()
+
+    def happens(self, probability):
+        return not self.is_calm and self.random.random() < probability
+
+    def run_round(self):
+        for _ in range(self.CALLS_PER_ROUND if self.held_calls < PUSHERS else 0):
+            self.serve_call()
+
+    def serve_call(self):
+        client, request = self.proxy.calls.get(timeout=self.test.deadline_seconds)
+        if not client.backend or b"pyramid_outbox_poll" in request:
+            client.backend = self.databases[self.happens(0.2)]
+        self.held_calls += 1
+        while self.happens(0.08):
+            self.step()
+        response = client.backend.call(request)
+        while self.happens(0.08):
+            self.step()
+        self.held_calls -= 1
+        # The pusher may have given up the connection.
+        with suppress(OSError):
+            if self.happens(0.05):
+                client.socket.shutdown(socket.SHUT_RDWR)
+            client.socket.sendall(response)
+        # The pusher may be in the middle of an append.
+        if self.happens(0.02):
+            self.test.pushers.pop(self.random.randrange(PUSHERS)).kill()
+            self.test.start_pusher(url=self.proxy.url)
+
+    def calm_down(self):
+        def serve():
+            with suppress(OSError, ValueError):
+                while True:
+                    self.serve_call()
+
+        self.is_calm = True
+        threading.Thread(target=serve, daemon=True).start()
+
+    def insert(self):
+        # Ids are committed out of order and used again, but they ascend within a key.
+        key = self.random.choice("abc")
+        self.primary.sql.execute("""
+            INSERT INTO pyramid_outbox (id, stream, key, value) OVERRIDING SYSTEM VALUE
+            SELECT count(*) * 3 + %(id)s, 'orders', %(key)s, %(value)s FROM pyramid_outbox WHERE key = %(key)s""",
+            {"id": ord(key), "key": key.encode(), "value": f"{key}{next(self.values):04}".encode()})
+
+    def replicate(self):
+        self.snapshots.append({it: self.primary.sql.execute(f"SELECT json_agg(t)::text FROM {it} t").fetchone() for it in self.TABLES})
+
+    def fail_over(self):
+        del self.snapshots[max(1, len(self.snapshots) - self.random.randrange(4)):]
+        self.databases.reverse()
+        for table, rows in self.snapshots[-1].items():
+            self.primary.sql.execute(f"DELETE FROM {table}")
+            self.primary.sql.execute(f"INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT * FROM json_populate_recordset(NULL::{table}, %s)", rows)
+
+    def append_other(self):
+        """Appends the record of another producer, which may have copied the headers of an earlier one."""
+        record = {"value": "other", "headers": self.random.choice([{"headers": []}, *self.test.records("orders")])["headers"]}
+        self.test.api.post("/streams/orders/records", content=json.dumps(record),
+                           headers={"Content-Type": "application/vnd.pyramid.records+jsonl"}).raise_for_status()
+
+    def appended(self):
+        return [it["value"] for it in self.test.records("orders") if it["value"] != "other"]
+
+
+class RandomFailovers(OutboxTest):
+    def check(self, seed):
+        """Each surviving row is appended once, and in the order of its key."""
+        simulation = Simulation(self, seed)
+        for _ in range(60):
+            simulation.step()
+        before = simulation.appended()
+        primary = simulation.primary.sql
+        rows = [value.decode() for (value,) in primary.execute("SELECT value FROM pyramid_outbox ORDER BY value")]
+        simulation.calm_down()
+        self.wait_sent(db=PostgreSQLDatabase(self.server, primary.info.dbname))
+        for pusher in self.pushers:
+            pusher.wait_idle()
+
+        # An append that was in flight may have added rows of the old primary.
+        appended = simulation.appended()
+        self.assertCountEqual(appended, {*before, *rows, *appended})
+        surviving = [it for it in appended if it in rows]
+        self.assertEqual(sorted(surviving, key=lambda value: value[0]), rows)
+
+
+# Each seed is a test of its own, because it mostly waits for recoveries.
+for number in range(SEEDS):
+    setattr(RandomFailovers, f"test_seed_{number:02}", lambda self, seed=number: self.check(seed))
