@@ -10,6 +10,7 @@ from harness import ROOT
 TOOLS = ROOT / ".tools"
 PYTHON = TOOLS / "python-orms/bin/python"
 POSITIONS = {"s:a": "7:0:1"}
+TABLES = ["pyramid_outbox", "pyramid_outbox_batches", "pyramid_outbox_settings", "pyramid_positions"]
 FLYWAY_PROGRAM = """
 class Migrate {
   public static void main(String[] args) {
@@ -51,7 +52,8 @@ datasource db {
   provider = "postgresql"
   url      = env("DATABASE_URL")
 }
-
+"""
+PRISMA_MODEL = """
 model Invoice {
   id Int @id
 }
@@ -83,7 +85,7 @@ class Project(TestCase):
         path.write_text(text)
 
     def set_up_alembic(self):
-        """Applies Pyramid's migration, but does not yet keep Alembic from dropping its table."""
+        """Applies Pyramid's migration, but does not yet keep Alembic from dropping its tables."""
         commands, upgrade, _ = lines_for("Alembic")
         self.shell(f"alembic init migrations\n{commands}")
         self.edit("alembic.ini", "(?m)^sqlalchemy.url.*", "sqlalchemy.url = " + self.db.url.replace(":", "+psycopg:", 1))
@@ -97,8 +99,13 @@ class MigrationTools(Project):
         with self.db.connect(autocommit=False) as connection:
             connection.execute("SELECT pyramid_begin(3600000)")
             connection.execute("""SELECT pyramid_advance('s:a', NULL, '{"s:a": "7:0:1"}')""")
+            connection.execute("SELECT pyramid_publish('orders', value => 'tea')")
             connection.execute("SELECT pyramid_finish()")
+        self.assert_tables_are_kept()
+
+    def assert_tables_are_kept(self):
         self.assertEqual(positions_of(self.db), POSITIONS)
+        self.assertEqual(self.db.value("SELECT unsent_rows FROM pyramid_outbox_poll(1, '{orders}', '{NULL}', true)"), 1)
 
     def test_alembic(self):
         _, _, argument = lines_for("Alembic")
@@ -108,7 +115,7 @@ class MigrationTools(Project):
         self.assertRaisesRegex(RuntimeError, "remove_table.*pyramid_positions", self.shell, "alembic check")
         self.edit("migrations/env.py", r"context\.configure\(", rf"\g<0>{argument}")
         self.shell("alembic revision --autogenerate; alembic upgrade head")
-        self.assertEqual(positions_of(self.db), POSITIONS)
+        self.assert_tables_are_kept()
 
     def test_django(self):
         commands, operations = lines_for("Django")
@@ -123,27 +130,29 @@ class MigrationTools(Project):
 
         self.edit("shop/models.py", r"\Z", "class Invoice(models.Model):\n    pass\n")
         self.shell("python manage.py makemigrations; python manage.py migrate shop")
-        self.assertEqual(positions_of(self.db), POSITIONS)
+        self.assert_tables_are_kept()
 
     def test_prisma(self):
-        commands, model = lines_for("Prisma")
+        [commands] = lines_for("Prisma")
         # The variables keep Prisma from downloading its native engines, which the adapter replaces.
-        prisma = "CHECKPOINT_DISABLE=1 PRISMA_SCHEMA_ENGINE_BINARY=/bin/false PRISMA_QUERY_ENGINE_LIBRARY=/bin/false prisma"
-        self.shell(commands)
+        variables = "export CHECKPOINT_DISABLE=1 PRISMA_SCHEMA_ENGINE_BINARY=/bin/false PRISMA_QUERY_ENGINE_LIBRARY=/bin/false"
+        schema = self.directory / "prisma/schema.prisma"
+        schema.parent.mkdir()
+        schema.write_text(PRISMA_SCHEMA)
         (self.directory / "node_modules").symlink_to(TOOLS / "prisma/node_modules")
         (self.directory / "prisma.config.mjs").write_text(PRISMA_CONFIG)
-        (self.directory / "prisma/schema.prisma").write_text(PRISMA_SCHEMA + model)
-        self.shell(f"{prisma} migrate deploy")
+        self.shell(f"{variables}\n{commands}")
         self.assert_push_is_stored()
 
         # `db push` hangs with this engine, so the test computes the difference that it would apply.
-        self.shell(f"{prisma} db pull --print | sed -n '/^datasource/,$p' > database.prisma")
-        diff = f"{prisma} migrate diff --script --from-schema-datamodel database.prisma --to-schema-datamodel prisma/schema.prisma"
+        self.shell(f"{variables}; prisma db pull --print | sed -n '/^datasource/,$p' > database.prisma")
+        diff = f"{variables}; prisma migrate diff --script --from-schema-datamodel database.prisma --to-schema-datamodel {schema}"
+        schema.write_text(schema.read_text() + PRISMA_MODEL)
         script = self.shell(diff)
         self.assertIn('CREATE TABLE "Invoice"', script.replace('"public".', ""))
-        self.assertNotIn("pyramid_positions", script)
-        (self.directory / "prisma/schema.prisma").write_text(PRISMA_SCHEMA)
-        self.assertRegex(self.shell(diff), "DROP TABLE .*pyramid_positions")
+        self.assertNotIn("pyramid_", script)
+        schema.write_text(PRISMA_SCHEMA)
+        self.assertCountEqual(re.findall(r"DROP TABLE .*(pyramid_\w+)", self.shell(diff)), TABLES)
 
     def test_flyway(self):
         [commands] = lines_for("Flyway")

@@ -481,13 +481,10 @@ class Pods(PooledTest):
         with self.stopped("DESTINATION_CHANGED", 'sent to the stream and cursor "orders outbox"'):
             self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'outbox'")
 
-        pusher = self.start_pusher()
-        self.pause(pusher)
         self.publish("rice")
-        self.pyramid("stream", "cursor", "set", "orders", "outbox-eu", self.cursor())
-        self.follow_guide("SET cursor = 'outbox-eu'")
-        self.resume()
-        self.wait_sent()
+        self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'new'")
+        with self.stopped("DESTINATION_CHANGED"):
+            self.pyramid("stream", "cursor", "set", "orders", "new", self.cursor())
         self.assert_stream("tea", "milk", "rice")
 
     def test_each_database_needs_its_own_cursor(self):
@@ -497,7 +494,7 @@ class Pods(PooledTest):
         backup = self.db.dump()
         self.send()
         with self.stopped("CURSOR_UNKNOWN", "came from another database", db=other):
-            other.run_script(from_guide("SET cursor = 'outbox-eu'"))
+            other.query("UPDATE pyramid_outbox_settings SET cursor = 'outbox-eu'")
         self.pyramid("stream", "append", "orders", "plain")
         self.send("milk")
         self.db.run_script(backup)
@@ -788,7 +785,7 @@ class Restores(PooledTest):
         self.publish("milk", "rice", "salt")
         backup = self.db.dump()
         self.send()
-        chunk.unlink()
+        moved_chunk = chunk.rename(self.directory / "chunk")
 
         self.db.run_script(old_backup)
         pusher = self.start_pusher()
@@ -799,6 +796,11 @@ class Restores(PooledTest):
         self.db.run_script(backup)
         self.send("oil")
         self.assertEqual(self.values_from(1), ["milk", "rice", "salt", "oil"])
+
+        self.db.run_script(old_backup)
+        with self.stopped("CURSOR_UNKNOWN"):
+            moved_chunk.rename(chunk)
+        self.assert_stream("tea", "milk", "rice", "salt", "oil")
 
     def test_it_stops_if_the_stream_lacks_expired_rows(self):
         objects = self.directory / ".pyramid/objects"
@@ -829,14 +831,29 @@ class Restores(PooledTest):
             self.continue_after_batch(0)
         self.assert_stream("rice")
 
+    def test_restored_stream_gets_the_later_rows(self):
+        self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
+        pusher = self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
+        self.wait_for_rows()
+        export = self.pyramid("export", "orders")
+        self.pyramid("stream", "rm", "orders", "--yes")
+        self.publish("milk")
+        self.pyramid("stream", "create", "orders")
+        pusher.wait_error("ROWS_EXPIRED")
+        self.pyramid("stream", "append", "orders", "--import", "--producer=restore", input=export)
+        self.wait_sent()
+        self.assert_stream("tea", "milk")
+
     def test_lost_cursor_is_set_from_the_last_record(self):
         self.send("tea")
         self.ship_first_chunk()
         self.send("milk")
         self.recover_writer("--from-chunks")
         with self.stopped("CURSORS_LOST"):
-            name = headers_of(self.records("orders")[-1])["outbox-batch"].split()[0]
-            self.pyramid("stream", "cursor", "set", "orders", "outbox", name)
+            value, *_, name = headers_of(self.records("orders")[-1])["outbox-batch"].split()
+            self.pyramid("stream", "cursor", "set", "orders", name, value)
         self.assert_stream("tea", "milk")
 
 
