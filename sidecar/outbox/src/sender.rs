@@ -30,8 +30,8 @@ const CURSORS_TTL: Duration = Duration::from_secs(1);
 /// How long a sender that was overtaken leaves the work to the other one.
 const OVERTAKEN_DELAY: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-/// An append holds memory that other streams may need, so it gives up sooner than by default.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// A small batch counts as this large, which limits the number of open append sessions.
+const IN_FLIGHT_BYTES_MIN: usize = 128 << 10;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 /// A search that has read the stream in vain is repeated after this many times its duration.
 const SEARCH_DELAY_FACTOR: u32 = 10;
@@ -317,7 +317,10 @@ impl<'a> Sender<'a> {
         if batch.bytes > RECORD_BYTES_MAX {
             return Ok(Event::Overtaken);
         }
-        let _in_flight = shared.in_flight.reserve(batch.encoded_len_max()).await;
+        let _in_flight = shared
+            .in_flight
+            .reserve(batch.encoded_len_max().max(IN_FLIGHT_BYTES_MIN))
+            .await;
         let memory = shared.host.admit_append(batch.encoded_len_max()).await;
         let _memory = memory.ok_or_else(|| {
             let message = "the pusher is short of memory; raise its limit if this persists";
@@ -341,7 +344,8 @@ impl<'a> Sender<'a> {
         let session = self.session.get_or_insert_with(|| {
             let options = append::Options {
                 in_flight_max: 1,
-                timeout: APPEND_TIMEOUT,
+                // A refused batch waits in the database, where it takes no memory from other streams.
+                resend: false,
                 ..append::Options::default()
             };
             AppendSession::new(route.client.clone(), options)
@@ -354,7 +358,9 @@ impl<'a> Sender<'a> {
                 self.poller.cursor.send_replace(Some(batch.name.clone()));
                 Ok(Event::Appended(batch.name))
             }
-            Err(refusal) if refusal.reason() == Reason::WrongCursor => Ok(Event::Overtaken),
+            Err(refusal) if matches!(refusal.reason(), Reason::WrongCursor | Reason::Dropped) => {
+                Ok(Event::Overtaken)
+            }
             // If the effect is unknown, the next round learns it from the cursor.
             Err(refusal) => Err(refusal.into()),
         }
