@@ -124,8 +124,8 @@ class OutboxTest(DatabaseTest):
         return db.url
 
     def start_pusher(self, *flags, db=None, **options):
-        """Takes the options of `Pusher`. Its `url` defaults to that of `db`, or else of `self.db`."""
-        url = options.pop("url") if "url" in options else self.url(db or self.db)
+        """Takes the options of `Pusher`. Its `url` defaults to that of `db`, or else of `self.db`, without TLS."""
+        url = options.pop("url", f"{self.url(db or self.db)}?sslmode=disable")
         self.pushers.append(Pusher(self, url, *flags, **options))
         return self.pushers[-1]
 

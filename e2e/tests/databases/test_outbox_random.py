@@ -74,7 +74,7 @@ class Proxy:
 
     def __init__(self, test, greeting):
         port = next(PORTS)
-        self.url = f"postgresql://app@{HOST}:{port}/shop"
+        self.url = f"postgresql://app@{HOST}:{port}/shop?sslmode=disable"
         self.greeting = greeting
         self.calls = queue.Queue()
         self.listener = test.enterContext(socket.create_server((HOST, port)))
