@@ -48,7 +48,7 @@ pub struct Args {
     writer: Vec<String>,
 
     /// Comma-separated subscriptions of this pod. NAME pushes to port 50051 with gRPC, NAME=PORT to
-    /// another port, and `NAME=http://127.0.0.1:PORT/PATH` over HTTP.
+    /// another port, and `NAME=http://127.0.0.1:PORT/PATH` over HTTP. Required without --outbox.
     #[arg(
         long,
         env = "PYRAMID_SUBSCRIPTIONS",
