@@ -38,7 +38,7 @@ class Pusher:
         """Returns the log lines with this message."""
         self.assert_running()
         complete_lines = self.log.read_text().split("\n")[:-1]
-        return [it for it in map(json.loads, complete_lines) if it["message"] == message]
+        return [it for it in map(json.loads, complete_lines) if it.get("message") == message]
 
     def wait_logged(self, message, **fields):
         def matching():

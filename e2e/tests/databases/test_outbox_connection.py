@@ -182,7 +182,7 @@ class Logins(ConnectionTest):
         # The old connection would continue to work, and hide that the new password does not.
         self.write_secret(self.secret, self.uri(password="Sesame2"))
         self.until("the login fails", lambda: "password authentication failed" in pusher.events(CANNOT_SEND)[-1]["error"])
-        shown = self.api.get(f"http://{pusher.ops}/metrics").text + self.pyramid("status", "--output=json")
+        shown = "".join(self.api.get(f"http://{pusher.ops}/{page}").text for page in ["metrics", "readyz"])
         self.set_password("Sesame2")
         self.assert_sends()
         pusher.wait_idle()
