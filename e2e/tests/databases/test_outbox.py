@@ -106,6 +106,12 @@ class PooledTest(OutboxTest):
         self.pyramid("sub", "apply", "totals", "--stream=orders", "--attach=pusher")
         return db
 
+    def wait_consumed(self, pusher):
+        """Asks a pusher with TO_CONSUMER, because that of `pyramid dev` is not in the subscription."""
+        url = f"http://127.0.0.1:{pusher.local_port}/v1/streams/orders/applied"
+        end = self.api.get("/streams/orders").json()["next"]
+        self.until("the consumer has all records", lambda: self.api.get(url, params={"position": end}).is_success)
+
     def values_from(self, offset):
         return [json.loads(it)["value"] for it in self.pyramid("stream", "read", "orders", f"--from={offset}", "--output=json").splitlines()]
 
@@ -236,12 +242,16 @@ class Rows(PooledTest):
         self.age("1:00")
         self.wait_for_rows("milk")
 
-        # Neither a batch that was never archived nor an unsent row expires, however old it is.
+        # Neither an unsent row nor one that was never archived expires, however old it is.
+        self.publish("unsent", stream="other")
+        self.age("24:00")
+        self.wait_for_rows("unsent")
         self.publish("rice")
         self.wait_sent()
-        self.publish("unsent", stream="other")
-        self.age("48:00")
-        self.wait_for_rows("rice", "unsent")
+        self.age("24:00")
+        self.publish("clock", stream="clock")
+        self.until("the pusher has had time to delete", lambda: pusher.metrics("clock").get("oldest_unsent_age_seconds", 0) > 5)
+        self.assertEqual(self.rows(), ["unsent", "rice", "clock"])
         # The cursor returns to a batch whose rows have expired.
         pusher.kill()
         self.recover_writer()
@@ -418,14 +428,14 @@ class Visibility(PooledTest):
         self.until("the backlog is unknown", lambda: not {"unsent_rows", "oldest_unsent_age_seconds"} & pusher.metrics().keys())
 
         self.api.post(f"http://127.0.0.1:{pusher.local_port}/v1/streams/orders/records", content='{"customer":"ann","cents":10}').raise_for_status()
-        self.wait_applied("orders")
+        self.wait_consumed(pusher)
         self.assertEqual(consumer_db.query("SELECT * FROM totals"), [("ann", 11)])
         self.api.get(f"http://{pusher.ops}/readyz").raise_for_status()
 
         self.server.start(self.server.data)
         self.publish('{"customer":"ann","cents":100}')
         self.wait_for_records(3)
-        self.wait_applied("orders")
+        self.wait_consumed(pusher)
         self.assertEqual(consumer_db.query("SELECT * FROM totals"), [("ann", 111)])
 
     def test_idle_pod_sends_at_most_ten_queries_per_second(self):
@@ -648,7 +658,7 @@ class Promotions(PooledTest):
                 is_done.set()
             list(results)
         self.wait_sent()
-        self.wait_applied("orders")
+        self.wait_consumed(pushers[1])
 
         # The stream has each surviving order once, and also those that the failover has lost.
         records = self.records("orders")
@@ -813,9 +823,9 @@ class Restores(PooledTest):
         self.publish("milk")
         self.archive_batches()
         self.age("24:00")
+        self.wait_for_rows()
         self.publish("rice")
         self.wait_sent()
-        self.wait_for_rows("rice")
         pusher.kill()
 
         self.writer.kill()
