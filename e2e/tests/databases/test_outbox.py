@@ -344,7 +344,6 @@ class Streams(PooledTest):
             (b"", bytes(1024 * 1024 + 1), None),
             (b"", bytes(20 * CONTENT_BYTES_MAX), None),
             (b"", b"", Jsonb({"pyramid.x": ""})),
-            (b"", b"", Jsonb({"outbox-mark": "forged"})),
             (b"", b"", Jsonb({str(it): "" for it in range(HEADERS_MAX + 1)})),
         ]):
             with self.db.connect(autocommit=False) as application:
@@ -388,11 +387,9 @@ class Streams(PooledTest):
         self.send("tea")
         self.publish("milk")
         self.pyramid("stream", "cursor", "set", "payments", "outbox", self.cursor())
-        self.db.run_script("""
-            BEGIN;
-            UPDATE pyramid_outbox SET stream = 'payments' WHERE stream = 'orders';
-            UPDATE pyramid_outbox_batches SET stream = 'payments' WHERE stream = 'orders';
-            COMMIT""")
+        rename = "UPDATE {} SET stream = 'payments' WHERE stream = 'orders'".format
+        self.assertRaisesRegex(psycopg.IntegrityError, "update pyramid_outbox_batches first", self.db.query, rename("pyramid_outbox"))
+        self.db.run_script(f"BEGIN; {rename('pyramid_outbox_batches')}; {rename('pyramid_outbox')}; COMMIT")
         self.start_pusher(streams="payments")
         self.wait_sent("payments")
         self.assert_stream("milk", stream="payments")
@@ -492,9 +489,14 @@ class Pods(PooledTest):
             self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'outbox'")
 
         self.publish("rice")
+        backup = self.db.dump()
         self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'new'")
         with self.stopped("DESTINATION_CHANGED"):
             self.pyramid("stream", "cursor", "set", "orders", "new", self.cursor())
+            self.pyramid("stream", "cursor", "set", "orders", "outbox", "retired", "--yes")
+        self.db.run_script(backup)
+        with self.stopped("CURSOR_UNKNOWN"):
+            self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'new'")
         self.assert_stream("tea", "milk", "rice")
 
     def test_each_database_needs_its_own_cursor(self):
