@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::application::PushFailure;
 use crate::fault_log::FaultLog;
+use crate::outbox;
 use crate::status::append_health::AppendHealth;
 use crate::subscribed_stream::SubscribedStream;
 
@@ -263,15 +264,10 @@ impl StatusBoard {
     }
 
     /// Returns why the application's records do not reach a stream, for the status of its
-    /// subscriptions. The outbox's message is left out, because a database may quote its rows.
+    /// subscriptions.
     pub(crate) fn append_error(&self) -> Option<String> {
-        self.appends().error().or_else(|| {
-            let mut streams = self.outbox().streams().into_iter();
-            let (stream, reason) = streams.find_map(|it| Some((it.stream, it.error?.reason)))?;
-            Some(format!(
-                "the outbox cannot send to {stream} ({reason}); see the pusher's log"
-            ))
-        })
+        let from_outbox = || outbox::status_message(&self.outbox().streams());
+        self.appends().error().or_else(from_outbox)
     }
 
     /// Updates the status of a stream, adding it if necessary.

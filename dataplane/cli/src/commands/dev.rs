@@ -275,6 +275,11 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let manifests = Manifests::new(&args.plan);
     let plan = Plan::new(&args.plan, manifests.plan()?)?;
     plan.check_targets(&args.plan)?;
+    for stream in plan.undeclared_outbox_streams(&args.plan)? {
+        print_notice(&format!(
+            "warning: no manifest declares stream {stream} of --outbox; check its name"
+        ));
+    }
     check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
     let mut signals = SignalListener::listen()?;
     let dir = DevDir::open(&args.data_dir).await?;

@@ -243,6 +243,17 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Returns the streams of `--outbox` that the manifests lack, if there are any manifests.
+    pub(super) fn undeclared_outbox_streams(
+        &self,
+        args: &PlanArgs,
+    ) -> anyhow::Result<Vec<StreamName>> {
+        let outbox = args.outbox.to_config()?.filter(|_| !args.files.is_empty());
+        let mut streams = outbox.map(|it| it.streams).unwrap_or_default();
+        streams.retain(|stream| self.streams.get(stream).is_none_or(Option::is_none));
+        Ok(streams)
+    }
+
     /// Fails if a `--target` has no subscription. After a reload, that is only worth a warning.
     pub(super) fn check_targets(&self, args: &PlanArgs) -> anyhow::Result<()> {
         for (name, _) in &args.targets {
@@ -408,6 +419,23 @@ mod tests {
             .map(|it| it.subscription.parking.is_some())
             .collect();
         assert_eq!(parks, [true, false]);
+    }
+
+    #[test]
+    fn outbox_streams_are_compared_with_the_manifests() {
+        let undeclared = |flags: &str| {
+            let args = Command::parse_from(flags.split(' ')).args;
+            let declared = ("a".parse().unwrap(), Some(pb::StreamSettings::default()));
+            let manifests = Plan {
+                streams: [declared].into(),
+                ..Plan::default()
+            };
+            let plan = Plan::new(&args, manifests).unwrap();
+            plan.undeclared_outbox_streams(&args).unwrap()
+        };
+        let typo: StreamName = "b".parse().unwrap();
+        assert_eq!(undeclared("dev --outbox a,b --outbox-dir db -f m"), [typo]);
+        assert!(undeclared("dev --outbox a,b --outbox-dir db").is_empty());
     }
 
     #[test]
