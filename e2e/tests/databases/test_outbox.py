@@ -190,6 +190,8 @@ class Rows(PooledTest):
         ]:
             with self.subTest(message), self.assertRaisesRegex(psycopg.errors.InvalidParameterValue, f"^pyramid_publish: .*{message}"):
                 self.db.query("SELECT pyramid_publish('orders', %s, %s, %s)", arguments)
+        for message, arguments in [("the value is missing", "'orders', 'tea'"), ("a space at either end", "'orders ', value => 'tea'")]:
+            self.assertRaisesRegex(psycopg.errors.InvalidParameterValue, message, self.db.query, f"SELECT pyramid_publish({arguments})")
 
         self.assert_appended([
             ({"key": key, "value": value}, key.encode(), value.encode(), {}),
@@ -488,6 +490,10 @@ class Pods(PooledTest):
         with self.stopped("DESTINATION_CHANGED", 'sent to the stream and cursor "orders outbox"'):
             self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'outbox'")
 
+        # The change must also be noticed once the first rows have expired.
+        self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
+        self.db.query("SELECT pyramid_outbox_expire('orders', %s)", [self.cursor()])
+        self.assertEqual(self.rows(), [])
         self.publish("rice")
         backup = self.db.dump()
         self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'new'")

@@ -18,7 +18,7 @@ use tokio_postgres::types::Type;
 use crate::batch::{PendingBatch, Row, SentBatch};
 use crate::connection::{self, Connection};
 use crate::round::Successor;
-use crate::status::{Backlog, Problem};
+use crate::status::{Backlog, NOT_INSTALLED, Problem};
 
 /// The version of the functions that this build calls.
 const SQL_VERSION: u32 = 1;
@@ -272,7 +272,7 @@ fn choose_schema(candidates: &[(String, bool)]) -> Result<String, Problem> {
 }
 
 fn not_installed(message: &str) -> Problem {
-    Problem::new("NOT_INSTALLED", message)
+    Problem::new(NOT_INSTALLED, message)
 }
 
 fn unexpected(column: &str) -> Problem {

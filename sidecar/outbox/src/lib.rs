@@ -6,7 +6,7 @@
 //! See `docs/decisions/0051-the-outbox.md`.
 //!
 //! `round` and `expiry` decide without I/O, and `sender` carries that out for one stream. `poller`
-//! tells all senders when there is work. `database` calls the functions of [`SQL`].
+//! notifies all senders when there is work. `database` calls the functions of [`SQL`].
 
 #![warn(missing_docs)]
 

@@ -148,6 +148,7 @@ BEGIN
         WHEN coalesce(length(stream_bytes), 0) NOT BETWEEN 1 AND stream_bytes_max
             OR encode(stream_bytes, 'hex') ~ '^(..)*([01].|23|7f|c2[89].)' THEN
             concat('the stream must have 1 to ', stream_bytes_max, ' bytes, and no # or control character')
+        WHEN stream ~ '^ | $|[*,]' THEN 'no pusher can send a stream with *, a comma or a space at either end'
         WHEN value IS NULL THEN 'the value must not be NULL. Pass an empty one instead'
         WHEN length(key_bytes) > key_bytes_max THEN
             concat('the key has ', length(key_bytes), ' bytes, but the limit is ', key_bytes_max, '. Use a hash of it')
@@ -184,6 +185,13 @@ CREATE OR REPLACE FUNCTION pyramid_publish(
 ) RETURNS uuid LANGUAGE plpgsql AS $$
 BEGIN
     RETURN pyramid_publish(stream, key, convert_to(value::text, 'UTF8'), headers);
+END $$;
+
+-- Without this form, a missing value would be reported as an ambiguous call.
+CREATE OR REPLACE FUNCTION pyramid_publish(stream text, key text) RETURNS uuid LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE invalid_parameter_value USING MESSAGE =
+        'pyramid_publish: the value is missing. The second argument is the key, so write value => before the value';
 END $$;
 
 -- The other functions are for the pusher. It calls each as a transaction of its own, so no lock waits
@@ -299,8 +307,12 @@ BEGIN
         INSERT INTO pyramid_outbox_batches (stream, number, name, record_count, destination, archived_at)
         VALUES (stream_name, 0, '0:' || settings.database_id, 0, new_destination, now());
     END IF;
+    IF cursor_value = '' THEN
+        SELECT nullif(destination, new_destination) INTO other_destination FROM pyramid_outbox_batches
+        WHERE stream = stream_name AND number > 0 ORDER BY number DESC LIMIT 1;
+    END IF;
     base := pyramid_outbox_number(stream_name, cursor_value);
-    IF base IS NULL THEN
+    IF base IS NULL OR other_destination IS NOT NULL THEN
         RETURN;
     END IF;
     SELECT name INTO base_name FROM pyramid_outbox_batches WHERE stream = stream_name AND number = base;
@@ -308,10 +320,6 @@ BEGIN
     -- The next batch exists if its append is in flight, has failed, or was lost in a recovery.
     SELECT * INTO successor FROM pyramid_outbox_batches WHERE stream = stream_name AND number = base + 1;
     IF FOUND THEN
-        IF cursor_value = '' AND successor.destination <> new_destination THEN
-            other_destination := successor.destination;
-            RETURN;
-        END IF;
         SELECT * INTO row_count, bytes, first_mark FROM pyramid_outbox_measure(stream_name, base + 1);
         IF row_count = successor.record_count AND (row_count = 1 OR bytes <= bytes_max) THEN
             IF successor.archived_at IS NOT NULL THEN

@@ -17,6 +17,8 @@ const BACKLOG_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Younger rows of another stream are not logged, because other Pods may be sending them.
 const UNSERVED_AGE_MIN: Duration = Duration::from_secs(10);
+const UNSERVED_REMEDY: &str = "unless other Pods send it, add it to the outbox's streams, or correct \
+    the rows with UPDATE pyramid_outbox SET stream = 'RIGHT' WHERE stream = 'WRONG'";
 
 pub(crate) struct Poller<'a> {
     database: &'a Database,
@@ -118,6 +120,7 @@ impl<'a> Poller<'a> {
             for polled in unserved {
                 tracing::warn!(
                     stream = polled.stream.as_str(),
+                    remedy = UNSERVED_REMEDY,
                     "rows wait for a stream that this outbox does not send"
                 );
             }

@@ -201,7 +201,8 @@ fn rows_expired(cursor: &str, oldest: u64) -> Problem {
 fn destination_changed(destination: &str) -> Problem {
     let message = format!(
         "the rows were sent to the stream and cursor \"{destination}\", and would all be sent \
-         again; use those names, or set the new cursor to the value of the old one"
+         again; use those names, or set the new cursor to the value of the old one, and then the \
+         old one to \"retired\""
     );
     Problem::new("DESTINATION_CHANGED", message)
 }

@@ -82,7 +82,7 @@ pub(crate) struct Sender<'a> {
     cursors: Option<Cursors>,
     /// The outcome of the last round, unless the last turn had none.
     last_outcome: Option<Outcome>,
-    /// Is kept between consecutive batches only, so an idle stream has no call open.
+    /// The session lasts only for consecutive batches, so an idle stream has no call open.
     session: Option<AppendSession>,
     may_read: bool,
     search_due_at: Instant,

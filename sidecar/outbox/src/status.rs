@@ -10,6 +10,9 @@ use tokio::time::Instant;
 
 const GUIDE: &str = "docs/guides/outbox.md#if-the-outbox-stops";
 
+/// The reason of an outbox whose tables or functions are missing or incomplete.
+pub(crate) const NOT_INSTALLED: &str = "NOT_INSTALLED";
+
 /// The time after which a lasting problem is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -93,7 +96,12 @@ impl Status {
             stream: stream.clone(),
             backlog: reports.backlogs.get(stream).copied(),
             is_paused: sender.is_paused,
-            error: reports.poll_error.clone().or_else(|| sender.error.clone()),
+            error: reports
+                .poll_error
+                .clone()
+                // That is expected while a dump is loaded, which is what a pause is for.
+                .filter(|it| it.reason != NOT_INSTALLED || sender.is_paused != Some(true))
+                .or_else(|| sender.error.clone()),
         });
         let others = reports
             .backlogs
@@ -193,5 +201,10 @@ mod tests {
             status.streams(),
             [stream("orders", None, Some(false), Some(problem))]
         );
+
+        status.set_poll(Err(Problem::new(NOT_INSTALLED, "an index is missing")));
+        assert!(status.streams()[0].error.is_some());
+        status.set_sender("orders", Some(true), None);
+        assert_eq!(status.streams(), [stream("orders", None, Some(true), None)]);
     }
 }
