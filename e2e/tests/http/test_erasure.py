@@ -107,7 +107,10 @@ class Guide(TestCase):
         # The relay of the recipes expects an amount in every event.
         db.execute(block("sql", "pyramid_publish").replace('"deleted":true', '"deleted":true,"cents":0'))
         self.until("the deletion is sent", lambda: "deleted" in self.shell(block("sh", "--last 1")).stdout)
-        db.execute(block("sql", "DELETE FROM pyramid_outbox"))
+        db.execute("SELECT pyramid_publish('invoices', key => %s, value => 'of another stream')", [PERSON])
+        delete, count, _ = block("sql", "DELETE FROM pyramid_outbox").split(";")
+        self.until("the rows are archived and deleted", lambda: db.execute(delete) and db.execute(count).fetchone() == (0,))
+        self.assertEqual(db.execute("DELETE FROM pyramid_outbox WHERE stream = 'invoices'").rowcount, 1)
         erase = block("sh", "--key customer-4711 --reason").strip() + " --yes --output json"
         refused = self.shell(f"{erase} --timeout 0s", code=1)
         self.assertRegex(refused.stderr, "nothing was erased: subscription crm .*subscription hook")
