@@ -59,6 +59,15 @@ pub(crate) fn number(name: &str) -> Option<u64> {
     number.parse().ok().filter(|_| is_uuid(random))
 }
 
+/// Returns whether two names are those of batches of the same chain.
+pub(crate) fn is_same_chain(one: &str, other: &str) -> bool {
+    fn chain(name: &str) -> Option<&str> {
+        number(name)?;
+        name.split([':', '-']).nth(1)
+    }
+    chain(one).is_some() && chain(one) == chain(other)
+}
+
 fn is_uuid(text: &str) -> bool {
     let is_hex = |part: &str| part.bytes().all(|it| it.is_ascii_hexdigit());
     text.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && text.split('-').all(is_hex)

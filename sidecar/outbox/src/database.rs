@@ -121,13 +121,22 @@ impl Database {
         if let Some(destination) = optional(row, "other_destination")? {
             return Ok(Successor::OtherDestination(destination));
         }
+        if let Some(stream) = optional(row, "other_stream")? {
+            return Ok(Successor::OtherStream(stream));
+        }
         let Some(base) = optional(row, "base_name")? else {
             let oldest = required(row, "oldest_number")?;
             return Ok(Successor::UnknownCursor { oldest });
         };
+        if flag(row, "was_sent")? {
+            return Ok(Successor::CursorVanished { first: base });
+        }
         let Some(name) = optional(row, "batch_name")? else {
             return Ok(Successor::Nothing);
         };
+        if flag(row, "is_changed")? {
+            return Ok(Successor::Changed { name, base });
+        }
         Ok(Successor::Batch(PendingBatch {
             name,
             base,
@@ -179,6 +188,16 @@ impl Database {
         );
         let rows = self.call(&call).await?;
         rows.iter().map(|row| required(row, "mark")).collect()
+    }
+
+    /// Removes a batch and all later ones, whose rows then wait again.
+    pub(crate) async fn discard(&self, stream: &str, batch: &str) -> Result<(), Problem> {
+        let call = format!(
+            "pyramid_outbox_discard({}, {})",
+            literal(stream),
+            literal(batch)
+        );
+        self.call(&call).await.map(drop)
     }
 
     /// Notes that a batch is archived, and deletes some old rows. Returns whether more are due.
@@ -305,7 +324,7 @@ fn required<T: FromStr>(row: &SimpleQueryRow, column: &str) -> Result<T, Problem
 }
 
 fn flag(row: &SimpleQueryRow, column: &str) -> Result<bool, Problem> {
-    Ok(required::<char>(row, column)? == 't')
+    Ok(optional::<char>(row, column)? == Some('t'))
 }
 
 fn parse_poll(row: &SimpleQueryRow) -> Result<PolledStream, Problem> {

@@ -48,7 +48,8 @@ CREATE TABLE IF NOT EXISTS pyramid_outbox (
 CREATE TABLE IF NOT EXISTS pyramid_outbox_batches (
     stream text COLLATE "C",
     number bigint,
-    -- The number, a colon and a UUID. After a failover, another batch can get the same number.
+    -- The number, a colon and a UUID, whose first eight digits are the same in the whole chain.
+    -- After a failover, another batch can get the same number.
     name text NOT NULL,
     record_count integer NOT NULL,
     -- The full name of the stream, a space, and the name of the cursor.
@@ -57,6 +58,8 @@ CREATE TABLE IF NOT EXISTS pyramid_outbox_batches (
     sent_at timestamptz NOT NULL DEFAULT now(),
     -- The time from which the Writer's archive had the batch. It is NULL only at the end of a chain.
     archived_at timestamptz,
+    -- Whether the cursor has ever named this batch. It is only maintained for batch 1.
+    was_sent boolean NOT NULL DEFAULT false,
     PRIMARY KEY (stream, number)
 );
 
@@ -65,7 +68,7 @@ CREATE TABLE IF NOT EXISTS pyramid_outbox_settings (
     cursor text NOT NULL DEFAULT 'outbox' CHECK (cursor ~ '^[A-Za-z0-9_.-]{1,128}$' AND cursor <> 'outbox-paused'),
     -- How long a row stays after it was archived. A copy of the Writer's bucket must not lag by more.
     retention interval NOT NULL DEFAULT '1 day' CHECK (retention >= interval '0'),
-    -- The first batch of each chain has this in its name, also in a backup from before the first use.
+    -- The name of each chain's first batch is derived from this, so a backup from before then finds it.
     database_id uuid NOT NULL DEFAULT gen_random_uuid(),
     is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row)
 );
@@ -159,6 +162,12 @@ BEGIN
     END;
     IF problem IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = 'pyramid_publish: ' || problem;
+    END IF;
+
+    -- A dump sets the sequence after its rows, so this row would overtake them. The indexes come last.
+    IF to_regclass('pyramid_outbox_waiting') IS NULL THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE =
+            'pyramid_publish: the outbox is incomplete. Retry when the dump is loaded, or apply `pyramid sql` again';
     END IF;
 
     INSERT INTO pyramid_outbox (stream, key, value, headers, mark) VALUES (stream, key_bytes, value, headers, new_mark);
@@ -259,6 +268,18 @@ BEGIN
     UPDATE pyramid_outbox SET batch = NULL WHERE stream = stream_name AND batch > base;
 END $$;
 
+-- Removes a batch that cannot be sent as it is, and all later ones.
+CREATE OR REPLACE FUNCTION pyramid_outbox_discard(stream_name text, batch_name text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    base bigint;
+BEGIN
+    PERFORM pyramid_outbox_lock(stream_name);
+    base := pyramid_outbox_number(stream_name, batch_name) - 1;
+    IF EXISTS (SELECT FROM pyramid_outbox_batches WHERE stream = stream_name AND number = base) THEN
+        PERFORM pyramid_outbox_cut(stream_name, base);
+    END IF;
+END $$;
+
 -- Stores a batch after `base_name`, in place of any later ones. Does nothing if the batch is known,
 -- or if its base is not. Returns the marks that have no row.
 CREATE OR REPLACE FUNCTION pyramid_outbox_store_batch(
@@ -279,7 +300,7 @@ BEGIN
     UPDATE pyramid_outbox SET batch = base + 1 WHERE mark = ANY (marks) AND stream = stream_name;
     GET DIAGNOSTICS stored_count = ROW_COUNT;
     IF stored_count < cardinality(marks) THEN
-        RETURN QUERY SELECT unnest(marks) EXCEPT SELECT mark FROM pyramid_outbox WHERE stream = stream_name AND batch = base + 1;
+        RETURN QUERY SELECT unnest(marks) EXCEPT SELECT mark FROM pyramid_outbox WHERE mark = ANY (marks);
     END IF;
 END $$;
 
@@ -287,10 +308,13 @@ END $$;
 --   base_name          the last batch in the stream, or NULL if this database does not know it
 --   batch_name         the batch to append next, or NULL if there is none
 --   other_destination  where the rows were sent before, if they would now be sent again
+--   other_stream       the stream whose chain has the cursor's batch, if this one has no chain yet
+--   was_sent           whether the cursor is missing although it once existed
+--   is_changed         whether the next batch has lost rows or has grown, and must be discarded
 CREATE OR REPLACE FUNCTION pyramid_outbox_next_batch(
     stream_name text, new_destination text, cursor_value text,
     OUT base_name text, OUT batch_name text, OUT row_count bigint, OUT bytes bigint, OUT first_mark text,
-    OUT oldest_number bigint, OUT other_destination text
+    OUT oldest_number bigint, OUT other_destination text, OUT other_stream text, OUT was_sent boolean, OUT is_changed boolean
 ) LANGUAGE plpgsql AS $$
 DECLARE
     rows_max CONSTANT integer := 1000;
@@ -298,14 +322,24 @@ DECLARE
     bytes_max CONSTANT integer := 524288;
     settings CONSTANT pyramid_outbox_settings := pyramid_outbox_lock(stream_name);
     base bigint;
+    seed bytea;
     successor pyramid_outbox_batches;
     marks uuid[];
 BEGIN
     SELECT number INTO oldest_number FROM pyramid_outbox_batches WHERE stream = stream_name ORDER BY number LIMIT 1;
     IF NOT FOUND THEN
+        -- A stream that was restored under a new name has the cursor of the old one.
+        IF cursor_value <> '' THEN
+            SELECT stream INTO other_stream FROM pyramid_outbox_batches WHERE name = cursor_value LIMIT 1;
+            IF FOUND THEN
+                RETURN;
+            END IF;
+        END IF;
+        -- Chains share no name, because a relay can copy the headers of one stream into another.
+        seed := convert_to(concat_ws(' ', settings.database_id, settings.cursor, stream_name), 'UTF8');
         oldest_number := 0;
         INSERT INTO pyramid_outbox_batches (stream, number, name, record_count, destination, archived_at)
-        VALUES (stream_name, 0, '0:' || settings.database_id, 0, new_destination, now());
+        VALUES (stream_name, 0, '0:' || left(encode(sha256(seed), 'hex'), 32)::uuid, 0, new_destination, now());
     END IF;
     IF cursor_value = '' THEN
         SELECT nullif(destination, new_destination) INTO other_destination FROM pyramid_outbox_batches
@@ -317,6 +351,13 @@ BEGIN
     END IF;
     SELECT name INTO base_name FROM pyramid_outbox_batches WHERE stream = stream_name AND number = base;
 
+    IF base = 1 THEN
+        UPDATE pyramid_outbox_batches AS b SET was_sent = true WHERE stream = stream_name AND number = 1 AND NOT b.was_sent;
+    END IF;
+    was_sent := cursor_value = '' AND EXISTS (
+        SELECT FROM pyramid_outbox_batches AS b WHERE stream = stream_name AND number IN (1, 2) AND (number = 2 OR b.was_sent)
+    );
+
     -- The next batch exists if its append is in flight, has failed, or was lost in a recovery.
     SELECT * INTO successor FROM pyramid_outbox_batches WHERE stream = stream_name AND number = base + 1;
     IF FOUND THEN
@@ -326,11 +367,13 @@ BEGIN
                 UPDATE pyramid_outbox_batches SET archived_at = NULL WHERE stream = stream_name AND number > base;
             END IF;
             UPDATE pyramid_outbox_batches SET sent_at = now() WHERE stream = stream_name AND number = base + 1;
-            batch_name := successor.name;
-            RETURN;
+        ELSE
+            -- The caller's cursor may be stale, so it must win the stream before it discards the batch.
+            is_changed := true;
         END IF;
+        batch_name := successor.name;
+        RETURN;
     END IF;
-    -- If some of its rows are lost, deleted or have grown, the others and all later rows need new batches.
     PERFORM pyramid_outbox_cut(stream_name, base);
 
     marks := ARRAY(
@@ -344,7 +387,7 @@ BEGIN
         SELECT mark FROM running WHERE total_rows = 1 OR total_bytes <= bytes_max
     );
     IF cardinality(marks) > 0 THEN
-        batch_name := (base + 1) || ':' || gen_random_uuid();
+        batch_name := (base + 1) || ':' || left(split_part(base_name, ':', 2), 8) || substr(gen_random_uuid()::text, 9);
         PERFORM pyramid_outbox_store_batch(stream_name, new_destination, base_name, batch_name, marks);
     END IF;
     SELECT * INTO row_count, bytes, first_mark FROM pyramid_outbox_measure(stream_name, base + 1);
@@ -480,7 +523,7 @@ FOR entry_point IN
     SELECT pg_proc.oid::regprocedure AS signature, proname FROM pg_proc JOIN pg_namespace ON pg_namespace.oid = pronamespace
     WHERE nspname = current_schema() AND proname IN (
         'pyramid_publish', 'pyramid_outbox_poll', 'pyramid_outbox_next_batch', 'pyramid_outbox_records',
-        'pyramid_outbox_store_batch', 'pyramid_outbox_expire', 'pyramid_outbox_guard'
+        'pyramid_outbox_store_batch', 'pyramid_outbox_discard', 'pyramid_outbox_expire', 'pyramid_outbox_guard'
     )
 LOOP
     -- The functions find their tables whatever the caller's search_path is.

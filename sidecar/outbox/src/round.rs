@@ -5,17 +5,28 @@
 //! cursor. If the database does not know the cursor, it has lost commits. The round then reads ever
 //! longer tails of the stream, and copies their batches back. Each step leaves a valid chain, so a
 //! round can end at any point, and any number can run at once.
+//!
+//! A batch that has lost rows must be formed again. A sender with a stale cursor must not do that, so
+//! the cursor first moves to `BASE discards NAME`. Any sender that finds this value discards the
+//! batch, and moves the cursor back to `BASE`.
 
 #[cfg(test)]
 mod tests;
 
 use std::ops::Range;
 
+use pyramid_protocol::pb::v1::Cursor;
+
 use crate::batch::{self, PendingBatch, SentBatch};
 use crate::status::Problem;
 
 /// The reason of a round that has not found the cursor's batch.
 pub(crate) const CURSOR_UNKNOWN: &str = "CURSOR_UNKNOWN";
+
+const DESTINATION_CHANGED: &str = "DESTINATION_CHANGED";
+
+/// The middle of a cursor's value while a batch is being discarded.
+const DISCARDS: &str = " discards ";
 
 /// What to do next. If it fails, the round is over.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +38,13 @@ pub(crate) enum Action {
     /// Append the batch if the cursor has this value, and report [`Event::Appended`] or
     /// [`Event::Overtaken`].
     Append(String, PendingBatch),
+    /// Move the cursor from the first value to the second, and report as for [`Action::Append`].
+    MoveCursor(String, String),
+    /// Remove this batch and the later ones from the database, and report [`Event::Discarded`].
+    Discard(String),
+    /// Look for records of this batch's chain, and report [`Event::ChainFound`] or
+    /// [`Event::ChainNotFound`]. Report [`Event::Overtaken`] if the cursor exists by now.
+    FindChain(String),
     /// Report [`Event::Offsets`].
     ReadOffsets,
     /// Start to read at this offset, and continue as for [`Action::ReadBatch`].
@@ -48,6 +66,10 @@ pub(crate) enum Event {
     Appended(String),
     /// The cursor has moved, or the batch has been replaced.
     Overtaken,
+    Discarded,
+    ChainFound,
+    /// The stream has no records of the chain that starts with this batch.
+    ChainNotFound(String),
     /// The offsets of the stream's records.
     Offsets(Range<u64>),
     Batch(SentBatch),
@@ -68,6 +90,17 @@ pub(crate) enum Successor {
     },
     /// The cursor is missing, and the chain was started for this other stream or cursor.
     OtherDestination(String),
+    /// The stream has no chain yet, and its cursor names a batch of this other stream.
+    OtherStream(String),
+    /// The next batch has lost rows or has grown.
+    Changed {
+        name: String,
+        base: String,
+    },
+    /// The cursor is missing, but has existed. A recovery can cause that, and so can its removal.
+    CursorVanished {
+        first: String,
+    },
 }
 
 /// The end of a round without an error.
@@ -75,7 +108,7 @@ pub(crate) enum Successor {
 pub(crate) enum Outcome {
     /// The stream has all rows.
     Idle,
-    /// A batch was appended, and the cursor has this value.
+    /// This sender has moved the cursor to this value.
     Sent(String),
     /// Another sender is doing the work.
     Overtaken,
@@ -119,7 +152,29 @@ impl Round {
         match event {
             Event::Cursor(value) => {
                 self.cursor = value;
-                Action::FindSuccessor(self.cursor.clone())
+                match self.cursor.split_once(DISCARDS) {
+                    Some((_, name)) => Action::Discard(name.to_owned()),
+                    None => Action::FindSuccessor(self.cursor.clone()),
+                }
+            }
+            Event::Successor(Successor::Changed { name, base }) => {
+                Action::MoveCursor(self.cursor.clone(), format!("{base}{DISCARDS}{name}"))
+            }
+            Event::Discarded => {
+                let base = self.cursor.split(DISCARDS).next().unwrap_or_default();
+                Action::MoveCursor(self.cursor.clone(), base.to_owned())
+            }
+            Event::Successor(Successor::CursorVanished { first }) => {
+                if self.search == Search::Exhausted {
+                    Action::Finish(Err(cursor_removed()))
+                } else {
+                    Action::FindChain(first)
+                }
+            }
+            Event::ChainFound => Action::Finish(Err(cursor_removed())),
+            Event::ChainNotFound(first) => Action::MoveCursor(String::new(), first),
+            Event::Successor(Successor::OtherStream(stream)) => {
+                Action::Finish(Err(stream_renamed(&stream)))
             }
             Event::Successor(Successor::Nothing) => Action::Finish(Ok(Outcome::Idle)),
             Event::Successor(Successor::Batch(batch)) => Action::Append(self.cursor.clone(), batch),
@@ -180,6 +235,39 @@ pub(crate) fn has_work(cursor: &str, last_batch: Option<&str>, has_waiting_rows:
     has_waiting_rows || !is_sent
 }
 
+/// Fails if another cursor is further along the same chain. The outbox's cursor has then been renamed,
+/// and a restored backup has brought the old name back.
+pub(crate) fn check_other_cursors(value: &str, cursors: &[Cursor]) -> Result<(), Problem> {
+    let is_ahead = |other: &&Cursor| {
+        batch::is_same_chain(value, &other.value)
+            && batch::number(&other.value) > batch::number(value)
+    };
+    let Some(other) = cursors.iter().find(is_ahead) else {
+        return Ok(());
+    };
+    let message = format!(
+        "later rows were sent with the cursor \"{}\", and would be sent again; use that name in \
+         pyramid_outbox_settings, or copy its value",
+        other.name
+    );
+    Err(Problem::new(DESTINATION_CHANGED, message))
+}
+
+fn cursor_removed() -> Problem {
+    let message = "cannot tell which rows were sent: the cursor is missing, but the stream has \
+        records of this outbox; set the cursor to the first word of the last record's header \
+        outbox-batch";
+    Problem::new(CURSOR_UNKNOWN, message)
+}
+
+fn stream_renamed(old: &str) -> Problem {
+    let message = format!(
+        "the cursor belongs to the stream \"{old}\"; if this one replaces it, rename it in \
+         pyramid_outbox_batches and then in pyramid_outbox, and otherwise remove the cursor"
+    );
+    Problem::new(DESTINATION_CHANGED, message)
+}
+
 fn cursor_unknown(cursor: &str) -> Problem {
     let message = format!(
         "cannot tell which rows were sent: the records up to batch {cursor} are gone or erased, or \
@@ -201,8 +289,7 @@ fn rows_expired(cursor: &str, oldest: u64) -> Problem {
 fn destination_changed(destination: &str) -> Problem {
     let message = format!(
         "the rows were sent to the stream and cursor \"{destination}\", and would all be sent \
-         again; use those names, or set the new cursor to the value of the old one, and then the \
-         old one to \"retired\""
+         again; use those names, or set the new cursor to the value of the old one"
     );
-    Problem::new("DESTINATION_CHANGED", message)
+    Problem::new(DESTINATION_CHANGED, message)
 }

@@ -5,6 +5,7 @@ mod scan;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt as _;
 use pyramid_client::{AppendSession, Client, ReadBudget, append};
 use pyramid_protocol::StreamName;
@@ -14,7 +15,7 @@ use pyramid_runtime::{Backoff, Budget, Reservation};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::batch::{PendingBatch, SentBatch, invalid_row};
+use crate::batch::{PendingBatch, SentBatch, invalid_row, is_same_chain};
 use crate::database::{Chain, Database, TableState};
 use crate::expiry::ArchiveTracker;
 use crate::poller::PollerLink;
@@ -80,6 +81,8 @@ pub(crate) struct Sender<'a> {
     stream: StreamName,
     poller: PollerLink,
     cursors: Option<Cursors>,
+    /// The value of [`PAUSE_CURSOR`], and an epoch in which it was seen.
+    pause: Option<(String, u64)>,
     /// The outcome of the last round, unless the last turn had none.
     last_outcome: Option<Outcome>,
     /// The session lasts only for consecutive batches, so an idle stream has no call open.
@@ -111,6 +114,7 @@ impl<'a> Sender<'a> {
             stream,
             poller,
             cursors: None,
+            pause: None,
             last_outcome: None,
             session: None,
             may_read: false,
@@ -179,17 +183,18 @@ impl<'a> Sender<'a> {
 
         let has_work =
             round::has_work(&cursor, table.last_batch.as_deref(), table.has_waiting_rows);
-        let outcome = match &self.last_outcome {
-            Some(Outcome::Idle) if !has_work && !is_stopping => Some(Outcome::Idle),
-            Some(Outcome::Sent(_)) => self.round(&route, table, Some(cursor)).await?,
+        let result = match &self.last_outcome {
+            Some(Outcome::Idle) if !has_work && !is_stopping => Ok(Some(Outcome::Idle)),
+            Some(Outcome::Sent(_)) => self.round(&route, table, Some(cursor)).await,
             Some(Outcome::Idle | Outcome::Overtaken) | None => {
-                self.round(&route, table, None).await?
+                self.round(&route, table, None).await
             }
         };
-        if outcome.is_some() && self.has_overdue_expiry() && !is_stopping {
+        // Old rows also expire while new ones cannot be sent.
+        if result != Ok(None) && self.has_overdue_expiry() && !is_stopping {
             self.expire(&route, &table.cursor_name).await;
         }
-        Ok(outcome)
+        result
     }
 
     /// Runs a round, from `cursor` if this sender has just moved it. Returns `None` after a pause.
@@ -233,6 +238,19 @@ impl<'a> Sender<'a> {
                     Event::Successor(shared.database.find_successor(chain, &cursor).await?)
                 }
                 Action::Append(cursor, batch) => self.append(route, chain, cursor, batch).await?,
+                Action::MoveCursor(base, next) => {
+                    self.move_cursor(route, chain, base, next, Bytes::new())
+                        .await?
+                }
+                Action::Discard(name) => {
+                    shared.database.discard(stream, &name).await?;
+                    Event::Discarded
+                }
+                Action::FindChain(first) => {
+                    let event = self.find_chain(route, cursor_name, first).await?;
+                    has_searched |= event == Event::ChainFound;
+                    event
+                }
                 Action::ReadOffsets => {
                     tracing::warn!(
                         stream,
@@ -284,10 +302,13 @@ impl<'a> Sender<'a> {
     ) -> Result<Option<String>, Problem> {
         self.cursors = None;
         let read_at = Instant::now();
-        let listed = route.client.list_cursors(&route.stream).await?;
-        let is_paused = listed.iter().any(|it| it.name == PAUSE_CURSOR);
-        let own = listed.into_iter().find(|it| Some(it.name.as_str()) == name);
-        let value = own.map(|it| it.value).unwrap_or_default();
+        let listed = self.list_cursors(route).await?;
+        let is_paused = self.pause.is_some();
+        let own = listed.iter().find(|it| Some(it.name.as_str()) == name);
+        let value = own.map(|it| it.value.clone()).unwrap_or_default();
+        if !is_paused {
+            round::check_other_cursors(&value, &listed)?;
+        }
         if name.is_some() {
             self.poller.cursor.send_replace(Some(value.clone()));
         }
@@ -298,6 +319,33 @@ impl<'a> Sender<'a> {
             read_at,
         });
         Ok((!is_paused).then_some(value))
+    }
+
+    /// Lists the stream's cursors, and updates `self.pause`. A pause that a recovery of the Writer has
+    /// lost is set again, so that only an administrator ends it.
+    async fn list_cursors(&mut self, route: &Route) -> Result<Vec<pb::Cursor>, Problem> {
+        let epoch_before = if self.pause.is_some() {
+            Some(get_stream(route).await?.epoch)
+        } else {
+            None
+        };
+        let listed = route.client.list_cursors(&route.stream).await?;
+        let pause = listed.iter().find(|it| it.name == PAUSE_CURSOR);
+        if pause.is_none() && self.pause.is_none() {
+            return Ok(listed);
+        }
+        let epoch = get_stream(route).await?.epoch;
+        self.pause = match (pause, self.pause.clone()) {
+            (Some(pause), _) => Some((pause.value.clone(), epoch_before.unwrap_or(epoch))),
+            (None, Some((value, seen_in))) if seen_in != epoch => {
+                let update = cursor_update(PAUSE_CURSOR, String::new(), value.clone());
+                let session = new_session(route);
+                let is_set = append_if(&session, route, update, Bytes::new()).await?;
+                Some((value, if is_set { epoch } else { seen_in }))
+            }
+            (None, _) => None,
+        };
+        Ok(listed)
     }
 
     async fn append(
@@ -330,40 +378,62 @@ impl<'a> Sender<'a> {
         if rows.is_empty() || rows.len() != batch.row_count {
             return Ok(Event::Overtaken);
         }
-        let request = pb::AppendRequest {
-            stream: route.stream.clone(),
-            records: batch.encode(chain.cursor_name, rows)?,
-            cursor: Some(pb::CursorUpdate {
-                name: chain.cursor_name.to_owned(),
-                base: cursor,
-                next: batch.name.clone(),
-                ..pb::CursorUpdate::default()
-            }),
-            ..pb::AppendRequest::default()
-        };
-        let session = self.session.get_or_insert_with(|| {
-            let options = append::Options {
-                in_flight_max: 1,
-                // A refused batch waits in the database, where it takes no memory from other streams.
-                resend: false,
-                ..append::Options::default()
-            };
-            AppendSession::new(route.client.clone(), options)
-        });
-        match session.append(request).await.await {
-            Ok(_) => {
-                if let Some(cursors) = &mut self.cursors {
-                    cursors.value.clone_from(&batch.name);
-                }
-                self.poller.cursor.send_replace(Some(batch.name.clone()));
-                Ok(Event::Appended(batch.name))
-            }
-            Err(refusal) if matches!(refusal.reason(), Reason::WrongCursor | Reason::Dropped) => {
-                Ok(Event::Overtaken)
-            }
-            // If the effect is unknown, the next round learns it from the cursor.
-            Err(refusal) => Err(refusal.into()),
+        let records = batch.encode(chain.cursor_name, rows)?;
+        self.move_cursor(route, chain, cursor, batch.name, records)
+            .await
+    }
+
+    async fn move_cursor(
+        &mut self,
+        route: &Route,
+        chain: Chain<'_>,
+        base: String,
+        next: String,
+        records: Bytes,
+    ) -> Result<Event, Problem> {
+        let update = cursor_update(chain.cursor_name, base, next.clone());
+        let session = self.session.get_or_insert_with(|| new_session(route));
+        if !append_if(session, route, update, records).await? {
+            return Ok(Event::Overtaken);
         }
+        if let Some(cursors) = &mut self.cursors {
+            cursors.value.clone_from(&next);
+        }
+        self.poller.cursor.send_replace(Some(next.clone()));
+        Ok(Event::Appended(next))
+    }
+
+    /// Looks for records of the chain that starts with `first`, unless the cursor exists by now.
+    async fn find_chain(
+        &mut self,
+        route: &Route,
+        cursor_name: &str,
+        first: String,
+    ) -> Result<Event, Problem> {
+        let missing = Some(String::new());
+        if self.read_cursor(route, Some(cursor_name)).await? != missing {
+            return Ok(Event::Overtaken);
+        }
+        let info = get_stream(route).await?;
+        // The Writer then refuses to create the cursor, and explains why.
+        if info.has_lost_cursors {
+            return Ok(Event::ChainNotFound(first));
+        }
+        let mut scan = Scan::new(route, cursor_name, self.shared.host.read_budget());
+        scan.open(info.first_offset)?;
+        let mut is_found = false;
+        while !is_found && let Some(batch) = scan.next().await? {
+            is_found = is_same_chain(&batch.name, &first);
+        }
+        scan.close();
+        if self.read_cursor(route, Some(cursor_name)).await? != missing {
+            return Ok(Event::Overtaken);
+        }
+        Ok(if is_found {
+            Event::ChainFound
+        } else {
+            Event::ChainNotFound(first)
+        })
     }
 
     fn has_overdue_expiry(&self) -> bool {
@@ -436,6 +506,48 @@ impl<'a> Sender<'a> {
             Some(_) | None => {}
         }
         self.logged_pause = state;
+    }
+}
+
+fn new_session(route: &Route) -> AppendSession {
+    let options = append::Options {
+        in_flight_max: 1,
+        // A refused batch waits in the database, where it takes no memory from other streams.
+        resend: false,
+        ..append::Options::default()
+    };
+    AppendSession::new(route.client.clone(), options)
+}
+
+fn cursor_update(name: &str, base: String, next: String) -> pb::CursorUpdate {
+    pb::CursorUpdate {
+        name: name.to_owned(),
+        base,
+        next,
+        ..pb::CursorUpdate::default()
+    }
+}
+
+/// Appends the records, if any, and moves the cursor. Returns `false` if it has another value.
+async fn append_if(
+    session: &AppendSession,
+    route: &Route,
+    update: pb::CursorUpdate,
+    records: Bytes,
+) -> Result<bool, Problem> {
+    let request = pb::AppendRequest {
+        stream: route.stream.clone(),
+        records,
+        cursor: Some(update),
+        ..pb::AppendRequest::default()
+    };
+    match session.append(request).await.await {
+        Ok(_) => Ok(true),
+        Err(refusal) if matches!(refusal.reason(), Reason::WrongCursor | Reason::Dropped) => {
+            Ok(false)
+        }
+        // If the effect is unknown, the next round learns it from the cursor.
+        Err(refusal) => Err(refusal.into()),
     }
 }
 

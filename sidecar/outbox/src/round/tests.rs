@@ -123,8 +123,14 @@ impl Tables {
         };
         let (base, _) = self.batch(number).unwrap();
         let row_count = self.marks(Some(number + 1)).len();
-        if self.batch(number + 1).is_none_or(|it| it.1 != row_count) {
-            self.cut(number);
+        if cursor.is_empty() && self.batch(2).is_some() {
+            return Successor::CursorVanished { first: base };
+        }
+        if let Some((name, record_count)) = self.batch(number + 1) {
+            if record_count != row_count {
+                return Successor::Changed { name, base };
+            }
+        } else {
             let marks: BTreeSet<_> = self.marks(None).into_iter().take(BATCH_ROWS_MAX).collect();
             if marks.is_empty() {
                 return Successor::Nothing;
@@ -379,6 +385,31 @@ impl Model {
                     Event::Overtaken
                 }
             }
+            Action::MoveCursor(base, next) => {
+                let append = Append {
+                    base,
+                    next: next.clone(),
+                    records: Vec::new(),
+                };
+                if self.stream.append(append) {
+                    Event::Appended(next)
+                } else {
+                    Event::Overtaken
+                }
+            }
+            Action::Discard(name) => {
+                let tables = &mut self.servers[server];
+                let base = tables.number(&name).map(|it| it - 1);
+                if let Some(base) = base.filter(|it| tables.batch(*it).is_some()) {
+                    tables.cut(base);
+                }
+                Event::Discarded
+            }
+            Action::FindChain(_) if !self.stream.cursor().is_empty() => Event::Overtaken,
+            Action::FindChain(first) if self.stream.marks().is_empty() => {
+                Event::ChainNotFound(first)
+            }
+            Action::FindChain(_) => Event::ChainFound,
             Action::ReadOffsets => {
                 Event::Offsets(self.stream.first_offset..self.stream.info().next_offset)
             }
@@ -497,6 +528,46 @@ fn search_fails_only_if_a_needed_record_is_gone() {
             assert_eq!(model.settle().map_err(|it| it.reason), expected);
             assert_eq!(model.stream.records().count(), 6);
         }
+    }
+}
+
+#[test]
+fn stale_sender_does_not_discard_sent_batches() {
+    let mut model = Model::new();
+    model.send(2);
+    let stale = model.stream.cursor();
+    model.send(4);
+    model.servers[0].rows.remove(2);
+    let process = &mut model.senders[1];
+    process.action = process.round.step(Event::Cursor(stale));
+    let result = (0..10).find_map(|_| model.step(1));
+    assert_eq!(result, Some(Ok(Outcome::Overtaken)));
+    assert!(!model.has_work());
+}
+
+#[test]
+fn removed_cursor_repeats_nothing() {
+    let mut model = Model::new();
+    model.send(4);
+    model.stream.appends.last_mut().unwrap().next.clear();
+    assert_eq!(model.settle(), Err(cursor_removed()));
+    assert_eq!(model.stream.marks().len(), 4);
+}
+
+#[test]
+fn cursor_must_not_lag_another_of_its_chain() {
+    let own = format!("5:{}", uuid(1));
+    for (value, is_accepted) in [
+        (own.clone(), true),
+        (format!("6:{}", uuid(2)), false),
+        (format!("6:{}", uuid(2).replacen('0', "f", 1)), true),
+        ("1200".to_owned(), true),
+    ] {
+        let other = Cursor {
+            value,
+            ..Cursor::default()
+        };
+        assert_eq!(check_other_cursors(&own, &[other]).is_ok(), is_accepted);
     }
 }
 
