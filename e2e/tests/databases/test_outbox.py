@@ -714,10 +714,11 @@ class Restores(PooledTest):
             self.db.run_script(sections[0])
             self.until("the pusher sees the tables", lambda: "is incomplete" in pusher.wait_error("NOT_INSTALLED"))
             self.db.run_script(sections[1])
-            self.publish("rice")
+            self.assertRaisesRegex(psycopg.errors.ObjectNotInPrerequisiteState, "is incomplete", self.publish, "rice")
             later = self.start_pusher()
             self.assertIn("is incomplete", later.wait_error("NOT_INSTALLED"))
             self.db.run_script(sections[2])
+            self.publish("rice")
         self.assert_stream("tea", "milk", "rice")
 
     def test_missing_outbox_needs_only_the_migration(self):
