@@ -91,6 +91,8 @@ pub const PAUSED: &str = "pyramid.dev/paused";
 pub const RETRY: &str = "pyramid.dev/retry";
 /// Volume claim annotation in which the operator records the cluster id of the data.
 pub const CLUSTER_ID: &str = "pyramid.dev/cluster-id";
+/// Volume claim annotation in which the operator records an epoch in which the volume was a member.
+pub const MEMBER_EPOCH: &str = "pyramid.dev/member-epoch";
 /// Annotation on the Secret `pyramid-ca`. Each new value starts a rotation of the root.
 pub const ROTATE_ROOT: &str = "pyramid.dev/rotate-root";
 /// Annotation on the Secret `pyramid-ca` in which the operator reports what a rotation waits for.

@@ -10,7 +10,12 @@ import sys
 # docs/reference/compatibility.md does not promise these.
 UNPROMISED_COMMAND = "pyramid bench"
 PREVIEW = re.compile("kafka", re.IGNORECASE)
-UNPROMISED_ANNOTATIONS = {"pyramid.dev/cluster-id", "pyramid.dev/injected-by", "pyramid.dev/root-state"}
+UNPROMISED_ANNOTATIONS = {
+    "pyramid.dev/cluster-id",
+    "pyramid.dev/member-epoch",
+    "pyramid.dev/injected-by",
+    "pyramid.dev/root-state",
+}
 
 SOURCES = {
     "commands": "docs/reference/cli.md",

@@ -100,6 +100,11 @@ impl ActionExecutor<'_> {
                 self.patch_claim(*ordinal, json!({"metadata": {"annotations": stamp}}))
                     .await
             }
+            WriterAction::AnnotateEpoch { ordinal, epoch } => {
+                let stamp = json!({ annotation::MEMBER_EPOCH: epoch.to_string() });
+                self.patch_claim(*ordinal, json!({"metadata": {"annotations": stamp}}))
+                    .await
+            }
             WriterAction::ExpandClaim { ordinal } => self.expand_claim(*ordinal).await,
             WriterAction::ChangeMembers(step) => Ok(self.change_members(step.clone()).await?),
             WriterAction::TransferOnRequest { node_id } => self.transfer_on_request(*node_id).await,

@@ -248,14 +248,12 @@ impl Deployment {
 
     /// Lets a replica exit with this code.
     pub(crate) fn crash(&mut self, ordinal: usize, code: i32) {
-        let state = json!({"terminated": {"exitCode": code, "message": "last words"}});
-        self.stop(ordinal, json!({"containerStatuses": [container(&state)]}));
+        self.exit(ordinal, code, "last words");
     }
 
-    /// Lets a fenced replica exit after it has handed in its records.
-    pub(crate) fn hand_in(&mut self, ordinal: usize) {
-        let message = "use the new Writer instead; this replica has handed in 2 records";
-        let state = json!({"terminated": {"exitCode": 83, "message": message}});
+    /// Lets a replica exit with this code and message.
+    pub(crate) fn exit(&mut self, ordinal: usize, code: i32, message: &str) {
+        let state = json!({"terminated": {"exitCode": code, "message": message}});
         self.stop(ordinal, json!({"containerStatuses": [container(&state)]}));
     }
 

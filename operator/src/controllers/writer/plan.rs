@@ -82,6 +82,8 @@ pub(crate) enum WriterAction {
         ordinal: usize,
         cluster_id: ClusterId,
     },
+    /// Annotate the claim of a member with the leader's epoch.
+    AnnotateEpoch { ordinal: usize, epoch: u64 },
     /// Request the size from the spec for a volume claim.
     ExpandClaim { ordinal: usize },
     /// Make the call of a step that changes the members or the leader.

@@ -190,6 +190,8 @@ pub(crate) struct ObservedPod {
     pub(crate) is_ready: bool,
     /// Whether it has been ready for long enough that clients have found it.
     pub(crate) is_settled: bool,
+    /// Whether it has been ready for long enough that the replicas it replaced could hand in.
+    pub(crate) is_long_ready: bool,
     pub(crate) is_terminating: bool,
     pub(crate) failure: Option<PodFailure>,
     /// Whether its replica was fenced, and has last exited without handing in its records.
@@ -213,12 +215,16 @@ pub(crate) struct ObservedClaim {
     /// The cluster id annotation, which identifies the data on the volume. A volume gets it before
     /// it receives any log entry.
     pub(crate) cluster_id_annotation: Option<String>,
+    /// The last epoch in which the volume is known to have been a member, or 0.
+    pub(crate) epoch: u64,
     /// Whether the `StatefulSet` has created the claim, rather than a user.
     pub(crate) is_from_set: bool,
     pub(crate) is_bound: bool,
     pub(crate) is_terminating: bool,
-    /// Whether an annotation or a change of `spec.storage` approves deleting it.
+    /// Whether an annotation approves deleting it.
     pub(crate) is_replacement_approved: bool,
+    /// Whether a change of `spec.storage` asks for another claim, which gives up no records.
+    pub(crate) is_replaced_by_spec: bool,
     pub(crate) size: SizeState,
 }
 
@@ -304,10 +310,20 @@ impl Slot {
     }
 
     /// Returns whether the user has deleted the claim, or approved its deletion.
-    pub(crate) fn is_marked_for_replacement(&self) -> bool {
+    fn is_given_up(&self) -> bool {
         self.claim
             .as_ref()
             .is_some_and(|it| it.is_terminating || it.is_replacement_approved)
+    }
+
+    /// Returns whether the user has asked for another claim in any way.
+    pub(crate) fn is_marked_for_replacement(&self) -> bool {
+        self.is_given_up() || self.claim.as_ref().is_some_and(|it| it.is_replaced_by_spec)
+    }
+
+    /// Returns whether the claim does not show that its volume has been a member in `epoch`.
+    pub(crate) fn lacks_epoch(&self, epoch: u64) -> bool {
+        self.claim.as_ref().is_some_and(|it| it.epoch != epoch)
     }
 
     pub(crate) fn is_pod_ready(&self) -> bool {
@@ -381,12 +397,12 @@ impl ObservedState {
     /// A recovery leaves one member, and no other joins while a volume is [kept](Self::kept_slots).
     /// So once there are several, only a volume that reports records can be from an earlier epoch.
     pub(crate) fn replaced_slots(&self, leader: &Leader<'_>) -> Vec<&Slot> {
-        let may_follow_recovery = leader.info.epoch != 0 && leader.members.len() == 1;
         let is_replaced = |slot: &&Slot| {
-            (may_follow_recovery || slot.has_kept_records())
+            let may_be_old = leader.members.len() == 1 && slot.lacks_epoch(leader.info.epoch);
+            (may_be_old || slot.has_kept_records())
                 && self.is_stamped(slot)
                 && leader.member_in(slot).is_none()
-                && !slot.is_marked_for_replacement()
+                && !slot.is_given_up()
         };
         self.slots.iter().filter(is_replaced).collect()
     }
@@ -405,6 +421,16 @@ impl ObservedState {
         };
         let mut slots = self.replaced_slots(leader);
         slots.retain(|slot| slot.has_kept_records() || !is_expendable(slot));
+        slots
+    }
+
+    /// Returns the kept volumes for which waiting is of no use. A restart may help the others, so
+    /// they have some time from when the new leader became ready.
+    pub(crate) fn stuck_slots(&self, leader: &Leader<'_>) -> Vec<&Slot> {
+        let is_overdue = leader.slot.pod.as_ref().is_some_and(|it| it.is_long_ready);
+        let mut slots = self.kept_slots(leader);
+        slots
+            .retain(|slot| is_overdue || slot.failure().is_some_and(|it| it != PodFailure::Fenced));
         slots
     }
 

@@ -26,6 +26,10 @@ const ONLINE_RESIZE_TIMEOUT: Duration = Duration::from_secs(600);
 /// its new address, and an image that crashes at once has done so.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
+/// How long after a recovery the old replicas may need to hand in. One that has exited during the
+/// recovery is restarted within five minutes.
+const HAND_IN_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// A Pod that still exists this long after its grace period has a node that does not respond.
 const TERMINATION_DELAY_MAX: Duration = Duration::from_secs(30);
 
@@ -68,7 +72,7 @@ impl LiveSlot {
             .as_ref()
             .map(|claim| self.observe_claim(claim, parent, now));
         if let Some(claim) = claim.as_mut().filter(|_| !is_class_missing) {
-            claim.is_replacement_approved |= self.is_replaced_by_spec(claim, parent.writer);
+            claim.is_replaced_by_spec = self.is_replaced_by_spec(claim, parent.writer);
         }
         Slot {
             ordinal: self.ordinal,
@@ -128,6 +132,7 @@ impl LiveSlot {
             is_running: self.running_pod().is_some(),
             is_ready: ready.is_some(),
             is_settled: ready_since.is_some_and(|since| elapsed(since, now) >= SETTLE_TIME),
+            is_long_ready: ready_since.is_some_and(|since| elapsed(since, now) >= HAND_IN_TIMEOUT),
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
             failure: self.failure(pod, now),
             has_kept_records: self
@@ -234,13 +239,16 @@ impl LiveSlot {
         };
         let uid = claim.uid().unwrap_or_default();
         let has_label = |(key, value): (&String, &String)| claim.labels().get(key) == Some(value);
+        let epoch = claim.annotations().get(annotation::MEMBER_EPOCH);
         ObservedClaim {
+            epoch: epoch.and_then(|it| it.parse().ok()).unwrap_or(0),
             cluster_id_annotation: claim.annotations().get(annotation::CLUSTER_ID).cloned(),
             is_from_set: selector(parent.name).iter().all(has_label),
             is_bound: self.is_bound(),
             is_terminating: claim.metadata.deletion_timestamp.is_some(),
             is_replacement_approved: split_annotation(parent.writer, annotation::REPLACE_VOLUMES)
                 .any(|it| it == uid),
+            is_replaced_by_spec: false,
             size,
             uid,
         }

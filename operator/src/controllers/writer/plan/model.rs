@@ -85,7 +85,7 @@ fn run(replicas: usize, events: &[(ModelEvent, Option<ModelEvent>)]) -> ClusterM
 fn first_kept(model: &ClusterModel) -> usize {
     let state = model.observe().expect("the Writer exists");
     let leader = state.leader().expect("the Writer has a leader");
-    state.kept_slots(&leader)[0].ordinal
+    state.stuck_slots(&leader)[0].ordinal
 }
 
 proptest! {
@@ -221,6 +221,21 @@ fn damaged_only_volume_outlasts_the_recovery_until_given_up() {
     model.apply_event(ModelEvent::ApproveReplacement(0));
     let steps = steps_until_stable(&mut model).join(" ");
     assert!(steps.starts_with("DeleteClaim "), "{steps}");
+}
+
+#[test]
+fn recovered_writer_shrinks_without_approval() {
+    let mut model = ClusterModel::new(3);
+    steps_until_stable(&mut model);
+    for ordinal in 0..3 {
+        model.apply_event(ModelEvent::Wipe(ordinal));
+    }
+    model.run_until_idle();
+    model.apply_event(ModelEvent::ApproveRecovery);
+    steps_until_stable(&mut model);
+    model.apply_event(ModelEvent::Damage(2));
+    model.apply_event(ModelEvent::Scale(1));
+    assert_eq!(model.run_until_idle(), Some(WriterAction::Stable));
 }
 
 /// The loss of the key is detected even if the Writer is deleted immediately after bootstrap.

@@ -125,9 +125,8 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
         return step;
     }
     // Once another member has joined, the volumes of the replaced Writer would not be recognized.
-    let kept = state.kept_slots(&leader);
-    if !kept.is_empty() && !matches!(change, Step::SetAddress(_)) {
-        if kept.iter().any(|slot| slot.failure().is_some()) {
+    if !state.kept_slots(&leader).is_empty() && !matches!(change, Step::SetAddress(_)) {
+        if !state.stuck_slots(&leader).is_empty() {
             return WriterAction::Stall(StallReason::KeptRecords);
         }
         let text = "the replicas of the replaced Writer have not handed in their records yet";
@@ -153,17 +152,30 @@ pub(super) fn plan(state: &ObservedState, cluster_id: ClusterId, revision: &str)
             let text = "the volume of a former member is being replaced".to_owned();
             return WriterAction::Wait(WaitReason::Members(text));
         }
+        step @ (Step::RemoveLearner(_) | Step::ChangeVoters(_)) => {
+            return annotate_epoch(state, &leader).unwrap_or(WriterAction::ChangeMembers(step));
+        }
         step @ (Step::SetAddress(_)
-        | Step::RemoveLearner(_)
         | Step::Adopt { .. }
         | Step::AddLearner(_)
-        | Step::Transfer(_)
-        | Step::ChangeVoters(_)) => return WriterAction::ChangeMembers(step),
+        | Step::Transfer(_)) => return WriterAction::ChangeMembers(step),
     };
     damaged_member(&leader)
         .or_else(|| update_next_pod(state, &leader.for_update(), revision))
         .or_else(|| waiting.map(|text| WriterAction::Wait(WaitReason::Members(text))))
         .unwrap_or_else(|| plan_converged(state, &leader, cluster_id))
+}
+
+/// Marks the claims of the members before one leaves, so that it is not taken for a volume of a
+/// replaced Writer.
+fn annotate_epoch(state: &ObservedState, leader: &Leader<'_>) -> Option<WriterAction> {
+    let epoch = leader.info.epoch;
+    let mut slots = leader.members.iter().filter_map(|member| member.slot);
+    let slot = slots.find(|it| state.is_stamped(it) && it.lacks_epoch(epoch))?;
+    Some(WriterAction::AnnotateEpoch {
+        ordinal: slot.ordinal,
+        epoch,
+    })
 }
 
 /// Returns the fingerprint of the key that waits for a confirmation, if the user has given it.
@@ -226,7 +238,9 @@ fn release_empty_volume(state: &ObservedState) -> Option<WriterAction> {
     };
     let was_never_bound = |slot: &Slot| {
         let claim = slot.claim.as_ref().filter(|_| slot.stamp().is_none());
-        claim.is_some_and(|claim| claim.is_replacement_approved && !claim.is_bound)
+        claim.is_some_and(|it| {
+            (it.is_replacement_approved || it.is_replaced_by_spec) && !it.is_bound
+        })
     };
     let is_released = |slot: &&Slot| (slot.is_empty() && is_deleted(slot)) || was_never_bound(slot);
     state
@@ -407,11 +421,11 @@ fn delete_unused_volume(
     let kept = state.kept_slots(leader);
     let is_unused = |slot: &&Slot| {
         let member = leader.member_in(slot);
-        if slot.is_marked_for_replacement() {
-            return member.is_none_or(|member| !member.is_voter);
-        }
         if kept.iter().any(|it| it.ordinal == slot.ordinal) {
             return false;
+        }
+        if slot.is_marked_for_replacement() {
+            return member.is_none_or(|member| !member.is_voter);
         }
         let is_new = slot.stamp().is_none() && slot.claim.as_ref().is_some_and(|it| it.is_from_set);
         let is_replaced = replaced.iter().any(|it| it.ordinal == slot.ordinal);

@@ -100,7 +100,7 @@ impl StatusInputs<'_> {
         let leader = self.observed.leader();
         let mut problems = Vec::new();
         let mut uids = Vec::new();
-        for slot in leader.iter().flat_map(|it| self.observed.kept_slots(it)) {
+        for slot in leader.iter().flat_map(|it| self.observed.stuck_slots(it)) {
             let problem = self.replica_problem(slot).unwrap_or_default();
             problems.push(format!("{}: {problem}", slot.pod_name));
             uids.extend(slot.claim.as_ref().map(|claim| claim.uid.as_str()));

@@ -89,6 +89,7 @@ struct PodObject {
 struct ClaimObject {
     uid: u64,
     stamp: Option<ClusterId>,
+    epoch: u64,
     is_terminating: bool,
     is_approved: bool,
     is_node_down: bool,
@@ -275,6 +276,7 @@ impl ClusterModel {
             is_running: self.is_running(ordinal) || (is_node_down && pod.is_started),
             is_ready,
             is_settled: is_ready,
+            is_long_ready: false,
             is_terminating: pod.is_terminating,
             failure: match claim.is_some_and(|it| it.is_damaged && pod.is_started) {
                 _ if is_node_down => Some(PodFailure::Stranded),
@@ -284,10 +286,12 @@ impl ClusterModel {
         let claim = claim.map(|claim| ObservedClaim {
             uid: claim.uid.to_string(),
             cluster_id_annotation: claim.stamp.map(|id| id.to_string()),
+            epoch: claim.epoch,
             is_from_set: true,
             is_bound: true,
             is_terminating: claim.is_terminating,
             is_replacement_approved: claim.is_approved,
+            is_replaced_by_spec: false,
             size: SizeState::Sufficient,
         });
         let raft_address = address(Some(ordinal), 7401);
@@ -558,6 +562,11 @@ impl ClusterModel {
                     claim.stamp = Some(cluster_id);
                     let raft = self.rafts.entry(cluster_id.0).or_default();
                     raft.key = raft.key.or(self.kek).or(Some(fresh));
+                }
+            }
+            WriterAction::AnnotateEpoch { ordinal, epoch } => {
+                if let Some(claim) = self.observed_claim(state, ordinal) {
+                    claim.epoch = epoch;
                 }
             }
             WriterAction::DeleteClaim { ordinal } => {

@@ -488,7 +488,7 @@ fn writer_that_moved_away_returns_without_its_drain() {
 }
 
 /// Returns a Writer that was recovered in slot 0. Slot 1 has an old volume, and slot 2 an empty one.
-fn after_recovery(replicas: usize, change_old: fn(&mut Deployment)) -> ObservedState {
+fn after_recovery(replicas: usize, change_old: impl FnOnce(&mut Deployment)) -> ObservedState {
     let mut three = Deployment::new(3);
     three.writer.status.as_mut().unwrap().epoch = Some(1);
     *three.info(0) = fixture::info(0, 1);
@@ -502,9 +502,18 @@ fn after_recovery(replicas: usize, change_old: fn(&mut Deployment)) -> ObservedS
     state
 }
 
+/// Returns `state` as it is while the leader has only just become ready.
+fn soon(mut state: ObservedState) -> ObservedState {
+    state.slots[0].pod.as_mut().unwrap().is_long_ready = false;
+    state
+}
+
 #[test]
 fn volume_with_kept_records_is_deleted_only_on_approval() {
-    let failures: [fn(&mut Deployment); 4] = [
+    let failures: [fn(&mut Deployment); 7] = [
+        |three| three.stop(1, json!({"phase": "Pending"})),
+        |three| three.crash(1, 137),
+        |three| three.crash(1, 74),
         |three| three.crash(1, 85),
         |three| three.crash(1, 83),
         |three| three.crash(1, 81),
@@ -525,14 +534,71 @@ fn volume_with_kept_records_is_deleted_only_on_approval() {
 }
 
 #[test]
+fn new_storage_class_gives_up_no_old_volume() {
+    let mut state = after_recovery(3, |three| {
+        three.writer.spec.storage.storage_class_name = Some("other".to_owned());
+        three.crash(1, 85);
+    });
+    assert!(state.slots[1].is_marked_for_replacement());
+    state.set.as_mut().unwrap().is_claim_template_wrong = false;
+    assert_eq!(
+        plan_applied(state),
+        WriterAction::Stall(StallReason::KeptRecords)
+    );
+}
+
+#[test]
+fn old_replica_has_time_for_a_restart_before_it_may_be_given_up() {
+    let exited = soon(after_recovery(3, |three| three.crash(1, 85)));
+    assert!(is_waiting(&plan_applied(exited)));
+    let mut mixed = soon(after_recovery(3, |three| three.crash(1, 81)));
+    mixed.slots[2] = Deployment::new(3).observe().slots.remove(2);
+    let leader = mixed.leader().unwrap();
+    assert_eq!(mixed.kept_slots(&leader).len(), 2);
+    assert_eq!(mixed.stuck_slots(&leader), [&mixed.slots[1]]);
+}
+
+#[test]
+fn leaver_of_the_current_epoch_needs_no_approval() {
+    let state = after_recovery(1, |three| {
+        let claim = three.live.slots[1].claim.as_mut().unwrap();
+        let annotations = claim.metadata.annotations.as_mut().unwrap();
+        annotations.insert(annotation::MEMBER_EPOCH.to_owned(), "1".to_owned());
+        three.crash(1, 81);
+    });
+    assert_eq!(
+        plan_applied(state),
+        WriterAction::DeleteClaim { ordinal: 1 }
+    );
+}
+
+/// The operator does not link the Writer, so this takes the messages from its source.
+#[test]
+fn each_message_of_a_complete_hand_in_releases_the_volume() {
+    let source = include_str!(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../dataplane/writer/src/recover/hand_in.rs"
+    ));
+    let (_, rest) = source.split_once("fn describe_complete").unwrap();
+    let (body, _) = rest.split_once("\n}").unwrap();
+    let messages: Vec<_> = body.split("=>").skip(1).collect();
+    assert_eq!(messages.len(), 2);
+    for message in messages {
+        for replicas in [1, 3] {
+            let state = after_recovery(replicas, |three| three.exit(1, 83, message));
+            let delete = WriterAction::DeleteClaim { ordinal: 1 };
+            assert_eq!(plan_applied(state), delete, "{message}");
+        }
+    }
+}
+
+#[test]
 fn old_replica_keeps_its_pod_and_volume_until_it_has_handed_in() {
     let delete = WriterAction::DeleteClaim { ordinal: 1 };
     for replicas in [1, 3] {
-        let running = after_recovery(replicas, |_| ());
+        let running = soon(after_recovery(replicas, |_| ()));
         assert_eq!(pods(&running), replicas.max(2));
         assert!(is_waiting(&plan_applied(running)));
-        let handed_in = after_recovery(replicas, |three| three.hand_in(1));
-        assert_eq!(plan_applied(handed_in), delete);
         let former_member = after_recovery(replicas, |three| three.info(1).epoch = 1);
         assert_eq!(plan_applied(former_member), delete);
     }
