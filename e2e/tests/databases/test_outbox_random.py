@@ -8,6 +8,7 @@ import itertools
 import json
 import queue
 import random
+import re
 import socket
 import struct
 import threading
@@ -63,7 +64,7 @@ class Backend:
         return read_messages(self.reader, b"Z")
 
 
-@dataclass
+@dataclass(eq=False)
 class Client:
     socket: socket.socket
     backend: Backend | None = None
@@ -108,6 +109,8 @@ class Simulation:
         self.random = random.Random(seed)
         self.values = itertools.count()
         self.held_calls = 0
+        # The values that each client has fetched and may still be appending.
+        self.in_flight = {}
         self.is_calm = False
         self.snapshots = []
         self.replicate()
@@ -134,7 +137,7 @@ class Simulation:
 
     def serve_call(self):
         client, request = self.proxy.calls.get(timeout=self.test.deadline_seconds)
-        if not client.backend or b"pyramid_outbox_poll" in request:
+        if self.is_calm or not client.backend or b"pyramid_outbox_poll" in request:
             client.backend = self.databases[self.happens(0.2)]
         self.held_calls += 1
         while self.happens(0.08):
@@ -143,6 +146,10 @@ class Simulation:
         while self.happens(0.08):
             self.step()
         self.held_calls -= 1
+        if b"pyramid_outbox_records" in request:
+            self.in_flight[client] = {it.decode() for it in re.findall(rb"\0\0\0\x05([abc]\d{4})", response)}
+        elif b"pyramid_outbox_next_batch" in request:
+            self.in_flight.pop(client, None)
         # The pusher may have given up the connection.
         with suppress(OSError):
             if self.happens(0.05):
@@ -197,6 +204,7 @@ class RandomFailovers(OutboxTest):
         for _ in range(60):
             simulation.step()
         before = simulation.appended()
+        in_flight = set().union(*simulation.in_flight.values())
         primary = simulation.primary.sql
         rows = [value.decode() for (value,) in primary.execute("SELECT value FROM pyramid_outbox ORDER BY value")]
         simulation.calm_down()
@@ -204,9 +212,9 @@ class RandomFailovers(OutboxTest):
         for pusher in self.pushers:
             pusher.wait_idle()
 
-        # An append that was in flight may have added rows of the old primary.
+        # Only an append that was in flight may have added rows that the primary lacks.
         appended = simulation.appended()
-        self.assertCountEqual(appended, {*before, *rows, *appended})
+        self.assertCountEqual(appended, {*before, *rows, *in_flight.intersection(appended)})
         surviving = [it for it in appended if it in rows]
         self.assertEqual(sorted(surviving, key=lambda value: value[0]), rows)
 
