@@ -95,7 +95,7 @@ jobs:
         if: matrix.id == 'databases'
         run: >-
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
-          postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables
+          postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables jq
       - name: Install Chromium, HAProxy and SQLite
         if: matrix.id == 'test'
         run: sudo apt-get install --yes --no-install-recommends chromium haproxy sqlite3

@@ -27,7 +27,7 @@ HOST = "10.89.0.1"
 # The servers refuse to run as root.
 SERVER_USER = "nobody"
 CHANGE_GUIDE = "docs/guides/change-a-database.md"
-PACKAGES = "postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables"
+PACKAGES = "postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables jq"
 MARIADB_PROGRAMS = {"mysqld": "mariadbd", "mysql": "mariadb", "mysqldump": "mariadb-dump"}
 PORTS = itertools.count(15000)
 NODE_NUMBERS = itertools.cycle(range(2, 255))
@@ -42,7 +42,7 @@ def program(name):
 
 
 def require_programs():
-    for name in ["postgres", "pgbouncer", "ip", "nft"]:
+    for name in ["postgres", "pgbouncer", "ip", "nft", "jq"]:
         program(name)
     for name in MARIADB_PROGRAMS:
         MySQL.program(name)

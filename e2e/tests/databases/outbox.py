@@ -3,13 +3,30 @@
 import json
 import re
 import shutil
+import sys
+from contextlib import contextmanager
 
 import httpx
 
-from fixtures import HOST, PORTS, PostgreSQL, TestCase
+from fixtures import HOST, PORTS, PgBouncer, PostgreSQL, TestCase
+from harness import RECIPES, ROOT
 
+GUIDE = (ROOT / "docs/guides/outbox.md").read_text()
+LOST_TRANSACTION = "the database has lost the transaction of a record"
+TO_CONSUMER = "--subscriptions=totals=http://127.0.0.1:8081/"
 CANNOT_SEND = "the outbox cannot send"
 SAMPLE = re.compile(r'(?m)^pyramid_pusher_outbox_(\w+)\{(.*)\} (\S+)$')
+
+
+def from_guide(text):
+    """Returns the guide's only code block, or else its first code span, that has this text."""
+    blocks = [it for it in re.findall(r"(?s)```\w+\n(.*?)```", GUIDE) if text in it]
+    [found] = blocks or [it for it in re.findall(r"`([^`\n]+)`", GUIDE) if text in it][:1]
+    return found
+
+
+def headers_of(record):
+    return {it["name"]: it.get("value", "") for it in record["headers"]}
 
 
 class Pusher:
@@ -138,10 +155,11 @@ class OutboxTest(DatabaseTest):
         def is_sent():
             [(is_waiting, last_batch, cursor_name)] = (db or self.db).query("""
                 SELECT EXISTS (SELECT FROM pyramid_outbox WHERE stream = %(stream)s AND batch IS NULL),
-                       (SELECT name FROM pyramid_outbox_batches WHERE stream = %(stream)s AND number > 0 ORDER BY number DESC LIMIT 1),
+                       (SELECT name FROM pyramid_outbox_batches WHERE stream = %(stream)s ORDER BY number DESC LIMIT 1),
                        cursor
                 FROM pyramid_outbox_settings""", {"stream": stream})
-            return not is_waiting and self.cursor(stream, cursor_name) == (last_batch or "")
+            cursor = self.cursor(stream, cursor_name)
+            return not is_waiting and (cursor == last_batch if cursor else (last_batch or "0:").startswith("0:"))
 
         self.until(f"the rows of {stream} are sent", is_sent)
 
@@ -161,3 +179,99 @@ class OutboxTest(DatabaseTest):
 
     def assert_stream(self, *values, stream="orders"):
         self.assertEqual([it["value"] for it in self.records(stream)], list(values))
+
+
+class PooledTest(OutboxTest):
+    """Pushers connect through PgBouncer, unless `is_pooled` is false."""
+
+    is_pooled = True
+
+    def setUp(self):
+        super().setUp()
+        self.pooler = PgBouncer(self, self.server)
+
+    def url(self, db):
+        return self.pooler.database(db.name).url if self.is_pooled else db.url
+
+    def follow_guide(self, text, **replacements):
+        """Runs a command or a script of the guide."""
+        code = from_guide(text)
+        for placeholder, value in replacements.items():
+            self.assertIn(placeholder, code)
+            code = code.replace(placeholder, value)
+        if not code.lstrip().startswith("pyramid "):
+            return self.db.run_script(code)
+        result = self.run_command("bash", "-eo", "pipefail", "-c", code, env=self.db.environment())
+        self.assertEqual(result.returncode, 0, result)
+
+    def pause(self, *pushers):
+        self.follow_guide("cursor set orders outbox-paused")
+        for pusher in pushers:
+            pusher.wait_logged("the outbox is paused")
+            self.until("the metrics show the pause", lambda: pusher.metrics().get("paused") == 1)
+
+    def resume(self):
+        self.follow_guide("cursor rm orders outbox-paused")
+
+    def set_cursor(self, has_stream_gone_back=False):
+        """Follows the guide for an outbox that has stopped."""
+        self.follow_guide("COPY sent FROM STDIN")
+        batches = self.db.query(from_guide("SELECT name, sent_at"))
+        archived = [name for name, _, archived_at in batches if archived_at]
+        self.follow_guide("cursor set orders outbox NAME", NAME=batches[0][0] if has_stream_gone_back else archived[-1])
+        self.wait_sent()
+
+    def set_cursor_from_last_record(self):
+        value, *_, name = headers_of(self.records("orders")[-1])["outbox-batch"].split()
+        self.pyramid("stream", "cursor", "set", "orders", name, value)
+
+    def rename_orders(self, name):
+        update = f"SET stream = '{name}' WHERE stream = 'orders'"
+        self.db.run_script(f"BEGIN; UPDATE pyramid_outbox_batches {update}; UPDATE pyramid_outbox {update}; COMMIT")
+
+    @contextmanager
+    def stopped(self, reason, message="", **options):
+        """Starts a pusher that must append nothing. After the remedy in the block, it must continue without a restart."""
+        before = self.end()
+        pusher = self.start_pusher(**options)
+        self.assertRegex(pusher.wait_error(reason), message or ".")
+        self.assertEqual(pusher.wait_logged(CANNOT_SEND)["guide"], "docs/guides/outbox.md#if-the-outbox-stops")
+        self.assertEqual(self.end(), before)
+        yield pusher
+        pusher.wait_idle()
+        self.wait_sent(db=options.get("db"))
+        pusher.kill()
+
+    def start_consumer(self):
+        """Starts an application for pushers with TO_CONSUMER. Returns its database, which is on another server."""
+        db = PostgreSQL(self).create_database()
+        db.migrate()
+        self.start(sys.executable, RECIPES / "projection.py", env=db.environment())
+        self.pyramid("sub", "apply", "totals", "--stream=orders", "--attach=pusher")
+        return db
+
+    def wait_consumed(self, pusher):
+        """Asks a pusher with TO_CONSUMER, because that of `pyramid dev` is not in the subscription."""
+        url = f"http://127.0.0.1:{pusher.local_port}/v1/streams/orders/applied"
+        end = self.api.get("/streams/orders").json()["next"]
+        self.until("the consumer has all records", lambda: self.api.get(url, params={"position": end}).is_success)
+
+    def values_from(self, offset):
+        return [json.loads(it)["value"] for it in self.pyramid("stream", "read", "orders", f"--from={offset}", "--output=json").splitlines()]
+
+    def rows(self):
+        return [value.decode() for (value,) in self.db.query("SELECT value FROM pyramid_outbox ORDER BY id")]
+
+    def archive_batches(self):
+        """Archives the log, and waits until a running pusher has noted that."""
+        self.wait_sent()
+        self.archive()
+        self.until("all batches count as archived", lambda: self.db.value("SELECT every(archived_at IS NOT NULL) FROM pyramid_outbox_batches"))
+
+    def age(self, interval):
+        self.db.run_script(f"""
+            UPDATE pyramid_outbox SET created_at = created_at - interval '{interval}';
+            UPDATE pyramid_outbox_batches SET sent_at = sent_at - interval '{interval}', archived_at = archived_at - interval '{interval}'""")
+
+    def wait_for_rows(self, *values):
+        self.until(f"the table has only {values}", lambda: self.rows() == list(values))

@@ -1,136 +1,30 @@
-"""Runs real pushers with an outbox, behind PgBouncer unless a class says otherwise.
+"""Runs real pushers with an outbox: its rows, streams, metrics and Pods. Remedies follow docs/guides/outbox.md."""
 
-Remedies use the commands of docs/guides/outbox.md.
-"""
-
-import json
 import re
-import shutil
-import signal
-import sys
-import threading
 import time
 import uuid
 from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from urllib.parse import unquote_to_bytes
 
 import psycopg
 from psycopg.types.json import Json, Jsonb
 
-from fixtures import HOST, Node, PgBouncer, PostgreSQL, PostgreSQLDatabase, StreamingStandby, program, run
+from fixtures import Node
 from gates import holding
-from harness import RECIPES, ROOT
-from outbox import CANNOT_SEND, DatabaseTest, OutboxTest
+from outbox import CANNOT_SEND, LOST_TRANSACTION, TO_CONSUMER, DatabaseTest, PooledTest, headers_of
 
-GUIDE = (ROOT / "docs/guides/outbox.md").read_text()
 KEY_BYTES_MAX = 2048
 CONTENT_BYTES_MAX = 1_000_000
 HEADERS_MAX = 254
 HEADER_NAMES_BYTES_MAX = 32_000
 BATCH_BYTES_MAX = 512 * 1024
-TO_CONSUMER = "--subscriptions=totals=http://127.0.0.1:8081/"
-
-
-def from_guide(text):
-    """Returns the guide's only code block, or else its first code span, that has this text."""
-    blocks = [it for it in re.findall(r"(?s)```\w+\n(.*?)```", GUIDE) if text in it]
-    [found] = blocks or [it for it in re.findall(r"`([^`\n]+)`", GUIDE) if text in it][:1]
-    return found
 
 
 def field_bytes(record, name):
     encoded = b64decode(record.get(f"{name}_base64", "")) or unquote_to_bytes(record.get(f"{name}_encoded", ""))
     return encoded or record.get(name, "").encode()
-
-
-def headers_of(record):
-    return {it["name"]: it.get("value", "") for it in record["headers"]}
-
-
-class PooledTest(OutboxTest):
-    is_pooled = True
-
-    def setUp(self):
-        super().setUp()
-        self.pooler = PgBouncer(self, self.server)
-
-    def url(self, db):
-        return self.pooler.database(db.name).url if self.is_pooled else db.url
-
-    def follow_guide(self, text, **replacements):
-        """Runs a command or a script of the guide."""
-        code = from_guide(text)
-        for placeholder, value in replacements.items():
-            self.assertIn(placeholder, code)
-            code = code.replace(placeholder, value)
-        if not code.lstrip().startswith("pyramid "):
-            return self.db.run_script(code)
-        result = self.run_command("bash", "-eo", "pipefail", "-c", code, env=self.db.environment())
-        self.assertEqual(result.returncode, 0, result)
-
-    def pause(self, *pushers):
-        self.follow_guide("cursor set orders outbox-paused")
-        for pusher in pushers:
-            pusher.wait_logged("the outbox is paused")
-            self.until("the metrics show the pause", lambda: pusher.metrics().get("paused") == 1)
-
-    def resume(self):
-        self.follow_guide("cursor rm orders outbox-paused")
-
-    def continue_after_batch(self, index):
-        """Follows the guide for an outbox that has stopped."""
-        name = self.db.query(from_guide("SELECT name, sent_at"))[index][0]
-        self.follow_guide("cursor set orders outbox NAME", NAME=name)
-        self.wait_sent()
-
-    @contextmanager
-    def stopped(self, reason, message="", **options):
-        """Starts a pusher that must append nothing. After the remedy in the block, it must continue without a restart."""
-        before = self.end()
-        pusher = self.start_pusher(**options)
-        self.assertRegex(pusher.wait_error(reason), message or ".")
-        self.assertEqual(pusher.wait_logged(CANNOT_SEND)["guide"], "docs/guides/outbox.md#if-the-outbox-stops")
-        self.assertEqual(self.end(), before)
-        yield pusher
-        pusher.wait_idle()
-        self.wait_sent(db=options.get("db"))
-        pusher.kill()
-
-    def start_consumer(self):
-        """Starts an application for pushers with TO_CONSUMER. Returns its database, which is on another server."""
-        db = PostgreSQL(self).create_database()
-        db.migrate()
-        self.start(sys.executable, RECIPES / "projection.py", env=db.environment())
-        self.pyramid("sub", "apply", "totals", "--stream=orders", "--attach=pusher")
-        return db
-
-    def wait_consumed(self, pusher):
-        """Asks a pusher with TO_CONSUMER, because that of `pyramid dev` is not in the subscription."""
-        url = f"http://127.0.0.1:{pusher.local_port}/v1/streams/orders/applied"
-        end = self.api.get("/streams/orders").json()["next"]
-        self.until("the consumer has all records", lambda: self.api.get(url, params={"position": end}).is_success)
-
-    def values_from(self, offset):
-        return [json.loads(it)["value"] for it in self.pyramid("stream", "read", "orders", f"--from={offset}", "--output=json").splitlines()]
-
-    def rows(self):
-        return [value.decode() for (value,) in self.db.query("SELECT value FROM pyramid_outbox ORDER BY id")]
-
-    def archive_batches(self):
-        """Archives the log, and waits until a running pusher has noted that."""
-        self.wait_sent()
-        self.archive()
-        self.until("all batches count as archived", lambda: self.db.value("SELECT every(archived_at IS NOT NULL) FROM pyramid_outbox_batches"))
-
-    def age(self, interval):
-        self.db.run_script(f"""
-            UPDATE pyramid_outbox SET created_at = created_at - interval '{interval}';
-            UPDATE pyramid_outbox_batches SET sent_at = sent_at - interval '{interval}', archived_at = archived_at - interval '{interval}'""")
-
-    def wait_for_rows(self, *values):
-        self.until(f"the table has only {values}", lambda: self.rows() == list(values))
 
 
 class Rows(PooledTest):
@@ -389,12 +283,55 @@ class Streams(PooledTest):
         self.send("tea")
         self.publish("milk")
         self.pyramid("stream", "cursor", "set", "payments", "outbox", self.cursor())
-        rename = "UPDATE {} SET stream = 'payments' WHERE stream = 'orders'".format
-        self.assertRaisesRegex(psycopg.IntegrityError, "update pyramid_outbox_batches first", self.db.query, rename("pyramid_outbox"))
-        self.db.run_script(f"BEGIN; {rename('pyramid_outbox_batches')}; {rename('pyramid_outbox')}; COMMIT")
+        self.assertRaisesRegex(psycopg.IntegrityError, "update pyramid_outbox_batches first",
+                               self.db.query, "UPDATE pyramid_outbox SET stream = 'payments'")
+        self.rename_orders("payments")
         self.start_pusher(streams="payments")
         self.wait_sent("payments")
         self.assert_stream("milk", stream="payments")
+
+    def test_stream_restored_under_a_new_name_loses_no_row(self):
+        self.send("tea")
+        export = self.pyramid("export", "orders")
+        self.send("after the export")
+        self.pyramid("stream", "append", "payments", "--import", "--producer=restore", input=export)
+        self.publish("rice", stream="payments")
+        pusher = self.start_pusher(streams="payments")
+        self.assertIn('belongs to the stream "orders"', pusher.wait_error("DESTINATION_CHANGED", "payments"))
+        self.rename_orders("payments")
+        self.wait_sent("payments")
+        self.assert_stream("tea", "after the export", "rice", stream="payments")
+        self.assertEqual(pusher.events(LOST_TRANSACTION), [])
+
+    def test_headers_copied_from_another_stream_are_ignored(self):
+        self.send("tea")
+        backup = self.db.dump()
+        self.send("milk")
+        self.publish("cash", stream="payments")
+        pusher = self.start_pusher(streams="payments")
+        self.wait_sent("payments")
+        pusher.kill()
+        # A relay does the same.
+        self.import_records("orders", self.records("payments"))
+        self.send("rice")
+        self.db.run_script(backup)
+        self.send("salt")
+        self.assert_stream("tea", "milk", "cash", "rice", "salt")
+
+    def test_mistyped_stream_is_corrected(self):
+        self.publish("tea", stream="order")
+        self.follow_guide("WHERE stream = 'order'")
+        self.send()
+        self.assert_stream("tea")
+
+    def test_old_rows_expire_while_their_stream_is_stuck(self):
+        pusher = self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
+        self.db.query("INSERT INTO pyramid_outbox (stream, key, value) VALUES ('orders', %s, 'invalid')", [bytes(KEY_BYTES_MAX + 1)])
+        pusher.wait_error("ROW_INVALID")
+        self.age("24:00")
+        self.wait_for_rows("invalid")
 
 
 class Visibility(PooledTest):
@@ -499,9 +436,8 @@ class Pods(PooledTest):
         self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'new'")
         with self.stopped("DESTINATION_CHANGED"):
             self.pyramid("stream", "cursor", "set", "orders", "new", self.cursor())
-            self.pyramid("stream", "cursor", "set", "orders", "outbox", "retired", "--yes")
         self.db.run_script(backup)
-        with self.stopped("CURSOR_UNKNOWN"):
+        with self.stopped("DESTINATION_CHANGED", 'later rows were sent with the cursor "new"'):
             self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'new'")
         self.assert_stream("tea", "milk", "rice")
 
@@ -578,306 +514,6 @@ class SilentNodesWithoutPooler(SilentNodes):
     is_pooled = False
 
 
-class Promotions(PooledTest):
-    """The database fails over to a streaming standby, at another address."""
-
-    def setUp(self):
-        super().setUp()
-        self.standby = StreamingStandby(self.server)
-        self.ports = [self.standby.port, self.server.port]
-
-    def url(self, db):
-        hosts = ",".join(f"{HOST}:{port}" for port in self.ports)
-        return super().url(db) if self.is_pooled else f"postgresql://app@{hosts}/shop"
-
-    def fail_over(self):
-        self.server.crash()
-        self.pooler.switch_to(self.standby)
-        self.standby.promote()
-        self.server = self.standby
-        self.db = PostgreSQLDatabase(self.server, "shop")
-
-    def test_one_pusher_outlasts_failovers_of_both_sides(self):
-        self.send("tea")
-        self.publish("milk")
-        self.standby.fall_behind()
-        pusher = self.start_pusher()
-        lost = self.publish("lost")
-        self.wait_for_records(3)
-        self.fail_over()
-        self.publish("tea", "rice")
-        self.wait_sent()
-        self.assert_stream("tea", "milk", "lost", "tea", "rice")
-        self.assertEqual([it["mark"] for it in pusher.events("the database has lost the transaction of a record")], lost)
-
-        # The pusher sleeps through this recovery, and no new row prompts it afterwards.
-        self.archive()
-        self.publish("salt")
-        self.wait_sent()
-        pusher.process.send_signal(signal.SIGSTOP)
-        self.recover_writer()
-        self.assertEqual(self.end(), 5)
-        pusher.process.send_signal(signal.SIGCONT)
-        self.wait_for_records(6)
-
-        self.recover_writer()
-        self.publish("oil")
-        self.wait_sent()
-        self.assert_stream("tea", "milk", "lost", "tea", "rice", "salt", "oil")
-
-    def test_both_sides_lose_different_commits(self):
-        self.publish("in both")
-        self.standby.fall_behind()
-        self.send("only in the stream")
-        self.archive()
-        self.send("in neither")
-        self.fail_over()
-        self.publish("only in the database")
-        self.recover_writer()
-        self.send()
-        self.assert_stream("in both", "only in the stream", "only in the database")
-
-    def test_consumer_is_exact_after_a_failover_under_load(self):
-        def place_orders(customer):
-            while not is_done.wait(0.01):
-                with suppress(psycopg.OperationalError), self.db.connect(autocommit=False) as db:
-                    [number] = db.execute("UPDATE customers SET orders = orders + 1 WHERE name = %s RETURNING orders", [customer]).fetchone()
-                    db.execute("SELECT pyramid_publish('orders', %s, %s)", [customer, Json({"customer": customer, "cents": number})])
-
-        def wait_for_more_records():
-            self.wait_for_records(self.end() + 50)
-
-        customers = ["ann", "bob", "eve"]
-        self.db.query("CREATE TABLE customers AS SELECT unnest(%s::text[]) AS name, 0 AS orders", [customers])
-        consumer_db = self.start_consumer()
-        pushers = [self.start_pusher(TO_CONSUMER) for _ in range(2)]
-        is_done = threading.Event()
-        with ThreadPoolExecutor() as clients:
-            try:
-                results = clients.map(place_orders, customers)
-                wait_for_more_records()
-                self.standby.fall_behind()
-                wait_for_more_records()
-                self.fail_over()
-                wait_for_more_records()
-                pushers[0].kill()
-                wait_for_more_records()
-            finally:
-                is_done.set()
-            list(results)
-        self.wait_sent()
-        self.wait_consumed(pushers[1])
-
-        # The stream has each surviving order once, and also those that the failover has lost.
-        records = self.records("orders")
-        marks = [headers_of(it)["outbox-mark"] for it in records]
-        self.assertEqual(len(marks), len(set(marks)))
-        surviving = {mark for (mark,) in self.db.query("SELECT mark::text FROM pyramid_outbox")}
-        totals = dict(consumer_db.query("SELECT * FROM totals"))
-        for customer, count in self.db.query("SELECT * FROM customers"):
-            orders = [(mark, json.loads(it["value"])["cents"]) for mark, it in zip(marks, records) if it["key"] == customer]
-            self.assertEqual([cents for mark, cents in orders if mark in surviving], list(range(1, count + 1)))
-            self.assertEqual(totals[customer], sum(cents for _, cents in orders))
-
-
-class PromotionsWithoutPooler(Promotions):
-    is_pooled = False
-
-
-class Restores(PooledTest):
-    def ship_first_chunk(self):
-        self.pyramid("stream", "seal", "orders")
-        [chunk] = self.until("the chunk is shipped", lambda: list((self.directory / ".pyramid").rglob("*.pyc")))
-        return chunk
-
-    def test_dump_is_loaded_during_a_pause(self):
-        self.send("tea")
-        self.publish("milk")
-        backup = self.db.dump()
-        pushers = [self.start_pusher() for _ in range(2)]
-        self.publish("lost")
-        self.wait_sent()
-        self.pause(*pushers)
-        self.db.run_script(backup)
-        self.publish("rice")
-        self.resume()
-        self.wait_sent()
-        self.assert_stream("tea", "milk", "lost", "rice")
-
-    def test_half_loaded_dump_is_left_alone_without_a_pause(self):
-        self.send("tea")
-        self.publish("milk")
-        sections = [run(program("pg_dump"), f"--section={it}", self.db.url) for it in ["pre-data", "data", "post-data"]]
-        self.send()
-        self.db = self.server.create_database("restored")
-        with self.stopped("NOT_INSTALLED", "the outbox is not installed") as pusher:
-            self.db.run_script(sections[0])
-            self.until("the pusher sees the tables", lambda: "is incomplete" in pusher.wait_error("NOT_INSTALLED"))
-            self.db.run_script(sections[1])
-            self.assertRaisesRegex(psycopg.errors.ObjectNotInPrerequisiteState, "is incomplete", self.publish, "rice")
-            later = self.start_pusher()
-            self.assertIn("is incomplete", later.wait_error("NOT_INSTALLED"))
-            self.db.run_script(sections[2])
-            self.publish("rice")
-        self.assert_stream("tea", "milk", "rice")
-
-    def test_missing_outbox_needs_only_the_migration(self):
-        schema = run(program("pg_dump"), "--schema-only", self.db.url)
-        for name, script, message in [("empty", "", "is not installed"), ("copy", schema, "is incomplete")]:
-            self.db = self.server.create_database(name)
-            self.db.run_script(script)
-            with self.stopped("NOT_INSTALLED", message):
-                self.follow_guide("pyramid sql postgresql")
-        self.send("tea")
-        self.assert_stream("tea")
-
-    def test_same_number_and_last_row_do_not_identify_a_batch(self):
-        def insert(row_id, value):
-            self.db.query("INSERT INTO pyramid_outbox (id, stream, value) OVERRIDING SYSTEM VALUE VALUES (%s, 'orders', %s)", [row_id, value])
-
-        insert(2, b"milk")
-        backup = self.db.dump()
-        insert(1, b"tea")
-        self.send()
-        self.db.run_script(backup)
-        insert(1, b"tea")
-        # A Pod that read the cursor before the append forms batch 1 again, with equal ids and values.
-        self.db.query("SELECT pyramid_outbox_next_batch('orders', 'orders outbox', '')")
-        self.send()
-        self.assert_stream("tea", "milk", "tea")
-
-    def test_trim_stops_it_only_if_the_records_are_needed(self):
-        self.send("tea")
-        self.pyramid("stream", "trim", "orders", "1", "--yes")
-        self.publish("milk", "rice")
-        backup = self.db.dump()
-        self.send()
-        self.db.run_script(backup)
-        self.send("salt")
-        self.assert_stream("milk", "rice", "salt")
-        newer_backup = self.db.dump()
-
-        self.pyramid("stream", "trim", "orders", "2", "--yes")
-        self.db.run_script(backup)
-        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent") as pusher:
-            self.pause(pusher)
-            self.db.run_script(newer_backup)
-            self.resume()
-        self.assert_stream("rice", "salt")
-
-        self.db.run_script(backup)
-        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
-            self.continue_after_batch(-1)
-        self.assert_stream("rice", "salt", "milk", "rice")
-
-    def test_erased_row_is_never_sent_again(self):
-        self.send("first")
-        for batch in ["secret tea milk", "tea secret milk", "tea milk secret", "secret secret"]:
-            with self.subTest(batch):
-                for value in batch.split():
-                    self.publish(value, key="customer-4711" if value == "secret" else "customer-17")
-                backup = self.db.dump()
-                self.send()
-                end = self.end()
-                self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
-                self.send()
-                self.assertEqual(self.end(), end)
-
-                self.db.run_script(backup)
-                with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
-                    self.follow_guide("customer-4711', 'UTF8')")
-                    self.publish("new")
-                    self.follow_guide("COPY sent FROM STDIN")
-                    self.continue_after_batch(-1)
-                self.assertEqual(self.values_from(end), ["new"])
-
-    def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
-        def is_known_loss():
-            with self.api.stream("GET", "/streams/orders/records") as response:
-                return '"next_offset"' in next(response.iter_lines())
-
-        self.publish("tea")
-        old_backup = self.db.dump()
-        self.send()
-        chunk = self.ship_first_chunk()
-        # After this, neither the WAL nor the archive can rebuild the chunk.
-        self.recover_writer("--from-chunks")
-        self.continue_after_batch(-1)
-        self.publish("milk", "rice", "salt")
-        backup = self.db.dump()
-        self.send()
-        moved_chunk = chunk.rename(self.directory / "chunk")
-
-        self.db.run_script(old_backup)
-        pusher = self.start_pusher()
-        self.until("the pusher stops", lambda: pusher.metrics().get("error") in ["CURSOR_UNKNOWN", "DAMAGED"])
-        self.until("the loss is known", is_known_loss)
-        pusher.kill()
-        self.assertEqual(self.end(), 4)
-        self.db.run_script(backup)
-        self.send("oil")
-        self.assertEqual(self.values_from(1), ["milk", "rice", "salt", "oil"])
-
-        self.db.run_script(old_backup)
-        with self.stopped("CURSOR_UNKNOWN"):
-            moved_chunk.rename(chunk)
-        self.assert_stream("tea", "milk", "rice", "salt", "oil")
-
-    def test_it_stops_if_the_stream_lacks_expired_rows(self):
-        objects = self.directory / ".pyramid/objects"
-        pusher = self.start_pusher()
-        self.publish("tea")
-        self.archive_batches()
-        self.writer.send_signal(signal.SIGSTOP)
-        lagging_copy = shutil.copytree(objects, self.directory / "copy")
-        self.writer.send_signal(signal.SIGCONT)
-        self.publish("milk")
-        self.archive_batches()
-        self.age("24:00")
-        self.wait_for_rows()
-        self.publish("rice")
-        self.wait_sent()
-        pusher.kill()
-
-        self.writer.kill()
-        self.writer.wait()
-        shutil.rmtree(objects)
-        lagging_copy.rename(objects)
-        self.recover_writer()
-        with self.stopped("ROWS_EXPIRED", "have expired: the cursor is 1:") as pusher:
-            self.pyramid("stream", "rm", "orders", "--yes")
-            self.pyramid("stream", "create", "orders")
-            self.until("the cursor is missing", lambda: "the cursor is missing" in pusher.wait_error("ROWS_EXPIRED"))
-            self.assert_stream()
-            self.continue_after_batch(0)
-        self.assert_stream("rice")
-
-    def test_restored_stream_gets_the_later_rows(self):
-        self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
-        pusher = self.start_pusher()
-        self.publish("tea")
-        self.archive_batches()
-        self.wait_for_rows()
-        export = self.pyramid("export", "orders")
-        self.pyramid("stream", "rm", "orders", "--yes")
-        self.publish("milk")
-        self.pyramid("stream", "create", "orders")
-        pusher.wait_error("ROWS_EXPIRED")
-        self.pyramid("stream", "append", "orders", "--import", "--producer=restore", input=export)
-        self.wait_sent()
-        self.assert_stream("tea", "milk")
-
-    def test_lost_cursor_is_set_from_the_last_record(self):
-        self.send("tea")
-        self.ship_first_chunk()
-        self.send("milk")
-        self.recover_writer("--from-chunks")
-        with self.stopped("CURSORS_LOST"):
-            value, *_, name = headers_of(self.records("orders")[-1])["outbox-batch"].split()
-            self.pyramid("stream", "cursor", "set", "orders", name, value)
-        self.assert_stream("tea", "milk")
-
-
 class Functions(DatabaseTest):
     def test_round_reads_few_rows_of_a_large_table(self):
         def rows_read(call):
@@ -892,7 +528,7 @@ class Functions(DatabaseTest):
         expire = "pyramid_outbox_expire('orders', '20000:x')"
         # The statistics have 15 expired batches, and no waiting rows.
         self.db.run_script("""
-            INSERT INTO pyramid_outbox_batches
+            INSERT INTO pyramid_outbox_batches (stream, number, name, record_count, destination, sent_at, archived_at)
             SELECT 'orders', n, n || ':x', 1, 'orders outbox', now(), now() - (n <= 15)::int * interval '25h' FROM generate_series(0, 20000) n;
             INSERT INTO pyramid_outbox (stream, value, batch) SELECT 'orders', 'sent', generate_series(1, 20000);
             ANALYZE pyramid_outbox, pyramid_outbox_batches""")

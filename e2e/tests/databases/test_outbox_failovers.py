@@ -1,0 +1,370 @@
+"""Runs real pushers through failovers and restores of the database, and recoveries of the Writer."""
+
+import json
+import re
+import shutil
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import psycopg
+from psycopg.types.json import Json
+
+from fixtures import HOST, PostgreSQLDatabase, StreamingStandby, program, run
+from harness import ROOT
+from outbox import LOST_TRANSACTION, TO_CONSUMER, PooledTest, headers_of
+
+
+class Promotions(PooledTest):
+    """The database fails over to a streaming standby, at another address."""
+
+    def setUp(self):
+        super().setUp()
+        self.standby = StreamingStandby(self.server)
+        self.ports = [self.standby.port, self.server.port]
+
+    def url(self, db):
+        hosts = ",".join(f"{HOST}:{port}" for port in self.ports)
+        return super().url(db) if self.is_pooled else f"postgresql://app@{hosts}/shop"
+
+    def fail_over(self):
+        self.server.crash()
+        self.pooler.switch_to(self.standby)
+        self.standby.promote()
+        self.server = self.standby
+        self.db = PostgreSQLDatabase(self.server, "shop")
+
+    def test_one_pusher_outlasts_failovers_of_both_sides(self):
+        self.send("tea")
+        self.publish("milk")
+        self.standby.fall_behind()
+        pusher = self.start_pusher()
+        lost = self.publish("lost")
+        self.wait_for_records(3)
+        self.fail_over()
+        self.publish("tea", "rice")
+        self.wait_sent()
+        self.assert_stream("tea", "milk", "lost", "tea", "rice")
+        self.assertEqual([it["mark"] for it in pusher.events(LOST_TRANSACTION)], lost)
+
+        # The pusher sleeps through this recovery, and no new row prompts it afterwards.
+        self.archive()
+        self.publish("salt")
+        self.wait_sent()
+        pusher.process.send_signal(signal.SIGSTOP)
+        self.recover_writer()
+        self.assertEqual(self.end(), 5)
+        pusher.process.send_signal(signal.SIGCONT)
+        self.wait_for_records(6)
+
+        self.recover_writer()
+        self.publish("oil")
+        self.wait_sent()
+        self.assert_stream("tea", "milk", "lost", "tea", "rice", "salt", "oil")
+
+    def test_both_sides_lose_different_commits(self):
+        self.publish("in both")
+        self.standby.fall_behind()
+        self.send("only in the stream")
+        self.archive()
+        self.send("in neither")
+        self.fail_over()
+        self.publish("only in the database")
+        self.recover_writer()
+        self.send()
+        self.assert_stream("in both", "only in the stream", "only in the database")
+
+    def test_consumer_is_exact_after_a_failover_under_load(self):
+        def place_orders(customer):
+            while not is_done.wait(0.01):
+                with suppress(psycopg.OperationalError), self.db.connect(autocommit=False) as db:
+                    [number] = db.execute("UPDATE customers SET orders = orders + 1 WHERE name = %s RETURNING orders", [customer]).fetchone()
+                    db.execute("SELECT pyramid_publish('orders', %s, %s)", [customer, Json({"customer": customer, "cents": number})])
+
+        def wait_for_more_records():
+            self.wait_for_records(self.end() + 50)
+
+        customers = ["ann", "bob", "eve"]
+        self.db.query("CREATE TABLE customers AS SELECT unnest(%s::text[]) AS name, 0 AS orders", [customers])
+        consumer_db = self.start_consumer()
+        pushers = [self.start_pusher(TO_CONSUMER) for _ in range(2)]
+        is_done = threading.Event()
+        with ThreadPoolExecutor() as clients:
+            try:
+                results = clients.map(place_orders, customers)
+                wait_for_more_records()
+                self.standby.fall_behind()
+                wait_for_more_records()
+                self.fail_over()
+                wait_for_more_records()
+                pushers[0].kill()
+                wait_for_more_records()
+            finally:
+                is_done.set()
+            list(results)
+        self.wait_sent()
+        self.wait_consumed(pushers[1])
+
+        # The stream has each surviving order once, and also those that the failover has lost.
+        records = self.records("orders")
+        marks = [headers_of(it)["outbox-mark"] for it in records]
+        self.assertEqual(len(marks), len(set(marks)))
+        surviving = {mark for (mark,) in self.db.query("SELECT mark::text FROM pyramid_outbox")}
+        totals = dict(consumer_db.query("SELECT * FROM totals"))
+        for customer, count in self.db.query("SELECT * FROM customers"):
+            orders = [(mark, json.loads(it["value"])["cents"]) for mark, it in zip(marks, records) if it["key"] == customer]
+            self.assertEqual([cents for mark, cents in orders if mark in surviving], list(range(1, count + 1)))
+            self.assertEqual(totals[customer], sum(cents for _, cents in orders))
+
+
+class PromotionsWithoutPooler(Promotions):
+    is_pooled = False
+
+
+class Restores(PooledTest):
+    def ship_first_chunk(self):
+        self.pyramid("stream", "seal", "orders")
+        [chunk] = self.until("the chunk is shipped", lambda: list((self.directory / ".pyramid").rglob("*.pyc")))
+        return chunk
+
+    def test_dump_is_loaded_during_a_pause(self):
+        self.send("tea")
+        self.publish("milk")
+        backup = self.db.dump()
+        pushers = [self.start_pusher() for _ in range(2)]
+        self.publish("lost")
+        self.wait_sent()
+        self.pause(*pushers)
+        self.db.run_script(backup)
+        self.publish("rice")
+        self.resume()
+        self.wait_sent()
+        self.assert_stream("tea", "milk", "lost", "rice")
+
+    def test_half_loaded_dump_is_left_alone_without_a_pause(self):
+        self.send("tea")
+        self.publish("milk")
+        sections = [run(program("pg_dump"), f"--section={it}", self.db.url) for it in ["pre-data", "data", "post-data"]]
+        self.send()
+        self.db = self.server.create_database("restored")
+        with self.stopped("NOT_INSTALLED", "the outbox is not installed") as pusher:
+            self.db.run_script(sections[0])
+            self.until("the pusher sees the tables", lambda: "is incomplete" in pusher.wait_error("NOT_INSTALLED"))
+            self.db.run_script(sections[1])
+<<<<<<< HEAD
+            self.assertRaisesRegex(psycopg.errors.ObjectNotInPrerequisiteState, "is incomplete", self.publish, "rice")
+=======
+            # Before the dump has set the sequence, a new row would overtake the loaded ones.
+            self.assertRaisesRegex(psycopg.errors.ObjectNotInPrerequisiteState, "is incomplete", self.publish, "too early")
+>>>>>>> 59a75619 (Test the outbox with stale senders, lost pauses and copied headers)
+            later = self.start_pusher()
+            self.assertIn("is incomplete", later.wait_error("NOT_INSTALLED"))
+            self.db.run_script(sections[2])
+            self.publish("rice")
+        self.assert_stream("tea", "milk", "rice")
+
+    def test_missing_outbox_needs_only_the_migration(self):
+        schema = run(program("pg_dump"), "--schema-only", self.db.url)
+        for name, script, message in [("empty", "", "is not installed"), ("copy", schema, "is incomplete")]:
+            self.db = self.server.create_database(name)
+            self.db.run_script(script)
+            with self.stopped("NOT_INSTALLED", message):
+                self.follow_guide("pyramid sql postgresql")
+        self.send("tea")
+        self.assert_stream("tea")
+
+    def test_same_number_and_last_row_do_not_identify_a_batch(self):
+        def insert(row_id, value):
+            self.db.query("INSERT INTO pyramid_outbox (id, stream, value) OVERRIDING SYSTEM VALUE VALUES (%s, 'orders', %s)", [row_id, value])
+
+        insert(2, b"milk")
+        backup = self.db.dump()
+        insert(1, b"tea")
+        self.send()
+        self.db.run_script(backup)
+        insert(1, b"tea")
+        # A Pod that read the cursor before the append forms batch 1 again, with equal ids and values.
+        self.db.query("SELECT pyramid_outbox_next_batch('orders', 'orders outbox', '')")
+        self.send()
+        self.assert_stream("tea", "milk", "tea")
+
+    def test_trim_stops_it_only_if_the_records_are_needed(self):
+        self.send("tea")
+        self.pyramid("stream", "trim", "orders", "1", "--yes")
+        self.publish("milk", "rice")
+        backup = self.db.dump()
+        self.send()
+        self.db.run_script(backup)
+        self.send("salt")
+        self.assert_stream("milk", "rice", "salt")
+        newer_backup = self.db.dump()
+
+        self.pyramid("stream", "trim", "orders", "2", "--yes")
+        self.db.run_script(backup)
+        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent") as pusher:
+            self.pause(pusher)
+            self.db.run_script(newer_backup)
+            self.resume()
+        self.assert_stream("rice", "salt")
+
+        self.db.run_script(backup)
+        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
+            self.set_cursor()
+        self.assert_stream("rice", "salt", "tea", "milk")
+
+    def test_erased_row_is_never_sent_again(self):
+        self.send("first")
+        for batch in ["secret tea milk", "tea secret milk", "tea milk secret", "secret secret"]:
+            with self.subTest(batch):
+                for value in batch.split():
+                    self.publish(value, key="customer-4711" if value == "secret" else "customer-17")
+                backup = self.db.dump()
+                self.send()
+                end = self.end()
+                self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+                self.send()
+                self.assertEqual(self.end(), end)
+
+                self.db.run_script(backup)
+                with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
+                    self.follow_guide("customer-4711', 'UTF8')")
+                    self.publish("new")
+                    self.set_cursor()
+                self.assertEqual(self.values_from(end), ["new"])
+
+    def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
+        def is_known_loss():
+            with self.api.stream("GET", "/streams/orders/records") as response:
+                return '"next_offset"' in next(response.iter_lines())
+
+        self.publish("tea")
+        old_backup = self.db.dump()
+        self.send()
+        chunk = self.ship_first_chunk()
+        # After this, neither the WAL nor the archive can rebuild the chunk.
+        self.recover_writer("--from-chunks")
+        self.set_cursor_from_last_record()
+        self.publish("milk", "rice", "salt")
+        backup = self.db.dump()
+        self.send()
+        moved_chunk = chunk.rename(self.directory / "chunk")
+
+        self.db.run_script(old_backup)
+        pusher = self.start_pusher()
+        self.until("the pusher stops", lambda: pusher.metrics().get("error") in ["CURSOR_UNKNOWN", "DAMAGED"])
+        self.until("the loss is known", is_known_loss)
+        pusher.kill()
+        self.assertEqual(self.end(), 4)
+        self.db.run_script(backup)
+        self.send("oil")
+        self.assertEqual(self.values_from(1), ["milk", "rice", "salt", "oil"])
+
+        self.db.run_script(old_backup)
+        with self.stopped("CURSOR_UNKNOWN"):
+            moved_chunk.rename(chunk)
+        self.assert_stream("tea", "milk", "rice", "salt", "oil")
+
+    def test_it_stops_if_the_stream_lacks_expired_rows(self):
+        objects = self.directory / ".pyramid/objects"
+        pusher = self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
+        self.writer.send_signal(signal.SIGSTOP)
+        lagging_copy = shutil.copytree(objects, self.directory / "copy")
+        self.writer.send_signal(signal.SIGCONT)
+        self.publish("milk")
+        self.archive_batches()
+        self.age("24:00")
+        self.wait_for_rows()
+        self.publish("rice")
+        self.wait_sent()
+        pusher.kill()
+
+        self.writer.kill()
+        self.writer.wait()
+        shutil.rmtree(objects)
+        lagging_copy.rename(objects)
+        self.recover_writer()
+        with self.stopped("ROWS_EXPIRED", "have expired: the cursor is 1:") as pusher:
+            self.pyramid("stream", "rm", "orders", "--yes")
+            self.pyramid("stream", "create", "orders")
+            self.until("the cursor is missing", lambda: "the cursor is missing" in pusher.wait_error("ROWS_EXPIRED"))
+            self.assert_stream()
+            self.set_cursor(has_stream_gone_back=True)
+        self.assert_stream("rice")
+
+    def test_restored_stream_gets_the_later_rows(self):
+        self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
+        pusher = self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
+        self.wait_for_rows()
+        export = self.pyramid("export", "orders")
+        self.pyramid("stream", "rm", "orders", "--yes")
+        self.publish("milk")
+        self.pyramid("stream", "create", "orders")
+        pusher.wait_error("ROWS_EXPIRED")
+        self.pyramid("stream", "append", "orders", "--import", "--producer=restore", input=export)
+        self.wait_sent()
+        self.assert_stream("tea", "milk")
+
+    def test_lost_cursor_is_set_from_the_last_record(self):
+        self.send("tea")
+        self.ship_first_chunk()
+        self.send("milk")
+        self.recover_writer("--from-chunks")
+        with self.stopped("CURSORS_LOST"):
+            self.set_cursor_from_last_record()
+        self.assert_stream("tea", "milk")
+
+    def test_removed_cursor_repeats_nothing(self):
+        sent = []
+        for value in ["tea", "milk"]:
+            self.send(value)
+            sent.append(value)
+            self.pyramid("stream", "cursor", "rm", "orders", "outbox", "--yes")
+            with self.stopped("CURSOR_UNKNOWN", "the cursor is missing"):
+                self.set_cursor_from_last_record()
+            self.assert_stream(*sent)
+
+    def test_recovery_does_not_end_a_pause(self):
+        self.send("tea")
+        self.archive()
+        pusher = self.start_pusher()
+        self.pause(pusher)
+        self.publish("held")
+        self.recover_writer()
+        self.until("the pause is back", lambda: self.cursor(name="outbox-paused"))
+        self.assert_stream("tea")
+        self.resume()
+        self.wait_sent()
+        self.assert_stream("tea", "held")
+
+    def test_stale_cursor_discards_no_sent_batch(self):
+        self.send("first")
+        stale_cursor = self.cursor()
+        self.publish("secret", key="customer-4711")
+        self.send()
+        self.send("tea")
+        self.follow_guide("customer-4711', 'UTF8')")
+        self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+        # A pusher that is still connected to a replaced Writer calls this, but cannot move the cursor.
+        self.db.query("SELECT pyramid_outbox_next_batch('orders', 'orders outbox', %s)", [stale_cursor])
+        self.send("milk")
+        self.assertEqual(self.values_from(2), ["tea", "milk"])
+
+    def test_erasure_deletes_no_row_that_is_still_needed(self):
+        page = (ROOT / "docs/guides/erase-records.md").read_text()
+        [delete] = re.findall(r"(?s)DELETE FROM pyramid_outbox .*?;", page)
+        self.start_pusher()
+        self.publish("person", key="customer-4711")
+        self.archive_batches()
+        self.publish("deleted", key="customer-4711")
+        self.publish("invoice", key="customer-4711", stream="invoices")
+        self.wait_sent()
+        self.db.query(delete)
+        self.assertEqual(self.rows(), ["deleted", "invoice"])
+        self.recover_writer()
+        self.wait_sent()
+        self.assert_stream("person", "deleted")
