@@ -152,12 +152,8 @@ class Restores(PooledTest):
             self.db.run_script(sections[0])
             self.until("the pusher sees the tables", lambda: "is incomplete" in pusher.wait_error("NOT_INSTALLED"))
             self.db.run_script(sections[1])
-<<<<<<< HEAD
-            self.assertRaisesRegex(psycopg.errors.ObjectNotInPrerequisiteState, "is incomplete", self.publish, "rice")
-=======
             # Before the dump has set the sequence, a new row would overtake the loaded ones.
             self.assertRaisesRegex(psycopg.errors.ObjectNotInPrerequisiteState, "is incomplete", self.publish, "too early")
->>>>>>> 59a75619 (Test the outbox with stale senders, lost pauses and copied headers)
             later = self.start_pusher()
             self.assertIn("is incomplete", later.wait_error("NOT_INSTALLED"))
             self.db.run_script(sections[2])
