@@ -17,6 +17,7 @@ TO_CONSUMER = "--subscriptions=totals=http://127.0.0.1:8081/"
 CANNOT_SEND = "the outbox cannot send"
 SAMPLE = re.compile(r'(?m)^pyramid_pusher_outbox_(\w+)\{(.*)\} (\S+)$')
 
+
 def from_guide(text):
     """Returns the guide's only code block, or else its first code span, that has this text."""
     blocks = [it for it in re.findall(r"(?s)```\w+\n(.*?)```", GUIDE) if text in it]
