@@ -70,7 +70,8 @@ lint: tools docs $(PYTHON) ## before you push: run Clippy, and check compatibili
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
 	@! grep -n 'uses: [^.]' .github/workflows/*.yml | grep -Ev '@[0-9a-f]{40} ' || \
 		{ echo "pin these actions to a commit, with its tag in a comment" >&2; exit 1; }
-	.tools/shellcheck .ci/run e2e/tools/*.sh e2e/tools/*/*.sh e2e/tools/cluster/kind-stand-ins/* docs/start/*.sh
+	.tools/shellcheck .ci/run e2e/tools/*.sh e2e/tools/*/*.sh e2e/tools/cluster/kind-stand-ins/* docs/start/*.sh \
+		e2e/tests/cluster/scenarios/*.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --lib --bins --tests --locked -- -D warnings

@@ -5,8 +5,12 @@ use std::collections::BTreeSet;
 
 use crate::{RepoFile, assert_no_problems, checkout};
 
-/// The starts of the paths of the scripts that these targets run.
-const SCRIPTS: [&str; 2] = ["docs/examples/orders/demo", "e2e/tools/run-if-changed.sh"];
+/// The starts of the paths of the scripts that these targets run, and of the acceptance test.
+const SCRIPTS: [&str; 3] = [
+    "docs/examples/orders/demo",
+    "e2e/tools/run-if-changed.sh",
+    "docs/start/acceptance.sh",
+];
 
 const NEWER_BASH: &[&str] = &[
     "mapfile",
