@@ -93,7 +93,7 @@ pub(crate) fn inject(
     let requested = match InjectionRequest::read(&pod.annotations)? {
         InjectionMode::Disabled => return Ok(InjectionOutcome::NotRequested.without_warnings()),
         InjectionMode::OptOut => return Ok(InjectionOutcome::OptedOut.without_warnings()),
-        InjectionMode::Inject(requested) => requested,
+        InjectionMode::Inject(requested) => *requested,
     };
     if let Some(outbox) = &requested.outbox {
         outbox.check_unique_in(namespace)?;

@@ -52,7 +52,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
                 .set_drained(name.as_deref(), drained)
                 .await?
         }
-        (Backend::Writer(_), Some(name)) => return Err(no_cluster_error(&name)),
+        (Backend::Writer(_), Some(name)) => return Err(no_cluster_error(name)),
         (Backend::Writer(target), None) => set_drained(&target, drained).await?,
     };
     let text = match &token {

@@ -48,7 +48,7 @@ pub(super) enum InjectionMode {
     /// The Pod is annotated but has opted out.
     OptOut,
     /// The Pod requests a pusher.
-    Inject(InjectionRequest),
+    Inject(Box<InjectionRequest>),
 }
 
 /// A validated request for a pusher, with at least a Subscription, a Stream, an outbox or the
@@ -175,7 +175,7 @@ impl InjectionRequest {
         if requested.subscriptions.is_empty() && !appends {
             return Err(InjectionRefusal::EmptyAnnotations);
         }
-        Ok(InjectionMode::Inject(requested))
+        Ok(InjectionMode::Inject(Box::new(requested)))
     }
 }
 
@@ -455,7 +455,7 @@ mod tests {
         let InjectionMode::Inject(requested) = mode else {
             panic!("{mode:?}")
         };
-        requested
+        *requested
     }
 
     fn parse_with(name: &'static str, value: &str) -> Result<InjectionRequest, InjectionRefusal> {
@@ -519,13 +519,16 @@ mod tests {
         };
         assert_eq!(
             read(&[(SUBSCRIPTIONS, "a")]),
-            Ok(InjectionMode::Inject(subscriptions))
+            Ok(InjectionMode::Inject(Box::new(subscriptions)))
         );
         let append = InjectionRequest {
             append: vec!["a".to_owned()],
             ..InjectionRequest::default()
         };
-        assert_eq!(read(&[(APPEND, "a")]), Ok(InjectionMode::Inject(append)));
+        assert_eq!(
+            read(&[(APPEND, "a")]),
+            Ok(InjectionMode::Inject(Box::new(append)))
+        );
     }
 
     #[test]
