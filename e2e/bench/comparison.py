@@ -243,7 +243,7 @@ class PyramidWithPushers(Contestant, Pyramid):
     def container(self, name, *command):
         (self.directory / name).mkdir(exist_ok=True)
         # The images set this variable too.
-        return Program(command, r"(?m)^ready", self.directory / name, {"MIMALLOC_ALLOW_THP": "0"})
+        return Program(command, r"(?m)^ready", self.directory / name, {"MIMALLOC_ALLOW_THP": "0"} | self.s3_environment)
 
     def cli(self, *arguments):
         done = subprocess.run([self.tools.pyramid, *arguments], cwd=self.directory, env=os.environ | self.environment,
@@ -271,7 +271,7 @@ class PyramidWithPushers(Contestant, Pyramid):
         target = f"http://127.0.0.1:{handler}/" if mode == "http" else handler
         ports = {"producer": local, "consumer": 0} if streams == 1 else {"producer": local}
         self.pushers = [
-            self.container(f"{name}-pusher", self.tools.pyramid.with_name("pyramid-pusher"), "--tls=../pod-tls", "--store-http",
+            self.container(f"{name}-pusher", self.tools.pyramid.with_name("pyramid-pusher"), "--tls=../pod-tls",
                            f"--writer={self.environment['PYRAMID_WRITER']}", f"--subscriptions={name}={target}",
                            f"--local-listen=127.0.0.1:{port}", "--ops-listen=127.0.0.1:0")
             for name, port in ports.items()]

@@ -1,9 +1,11 @@
 #!/usr/bin/env python3
-"""An S3 server in memory, with a chosen speed and room for millions of objects.
+"""A model of AWS S3 in memory, with a chosen speed and room for millions of objects.
 
-usage: fake_s3.py PORT
+usage: fake_s3.py PORT CERTIFICATE KEY
 
-It checks no signature. Besides the requests of a Writer, it serves:
+Clients set HTTPS_PROXY to the port and name no endpoint, because a Writer hashes its uploads
+differently for other servers than AWS. The model ends each tunnel itself, with TLS. It checks no
+signature and no checksum. Without a tunnel, it serves:
 
   POST /control   {"delay": SECONDS} delays each GET; {"objects": [KEY, ...], "length": BYTES} adds
                   objects that can only be listed and deleted; with {"speed": [SECONDS, BYTES_PER_SECOND]},
@@ -12,23 +14,25 @@ It checks no signature. Besides the requests of a Writer, it serves:
   GET  /control   the number of objects, and of requests and their bytes by method and suffix
 """
 
-import asyncio
 import bisect
 import collections
 import json
 import math
+import socket
+import ssl
 import sys
+import threading
 import time
 import urllib.parse
 import zlib
+from contextlib import suppress
 
 LISTING_LEN_MAX = 1_000
-# A smaller buffer would pause the socket many times during an upload.
-BUFFER_BYTES = 64 << 20
 
 
 class Store:
-    def __init__(self):
+    def __init__(self, tls):
+        self.tls, self.lock = tls, threading.Lock()
         self.request_seconds, self.bytes_per_second = 0, math.inf
         # An object is its bytes, or only its length. `keys` is sorted, and keeps deleted keys.
         self.objects, self.keys = {}, []
@@ -36,35 +40,43 @@ class Store:
         self.bytes = collections.Counter()
         self.delay = 0
 
-    async def serve(self, reader, writer):
-        try:
-            while True:
-                line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
-                headers = {name.lower(): value for name, _, value in (it.partition(": ") for it in lines)}
-                if "expect" in headers:
-                    writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-                start, (method, target, _) = time.monotonic(), line.split()
-                body = await reader.readexactly(int(headers.get("content-length", 0)))
-                # An object appears only at the end of its upload.
-                await sleep_until(start + self.request_seconds + len(body) / self.bytes_per_second)
-                status, extra, body = await self.handle(method, target, headers, body)
-                await sleep_until(time.monotonic() + len(body) / self.bytes_per_second)
-                writer.write(f"HTTP/1.1 {status} -\r\nContent-Length: {len(body)}\r\n{extra}\r\n".encode() + body)
-        except (asyncio.IncompleteReadError, ConnectionError):
-            writer.close()
+    def serve(self, connection):
+        """Runs on a thread of its own, because the TLS of asyncio takes more CPU time from the Writer."""
+        with suppress(OSError, EOFError), connection, connection.makefile("rb") as reader:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+            method, _, headers = read_head(reader)
+            if method == "CONNECT":
+                connection.sendall(b"HTTP/1.1 200 -\r\n\r\n")
+                with self.tls.wrap_socket(connection, server_side=True) as tunnel, tunnel.makefile("rb") as decrypted:
+                    while True:
+                        self.serve_request(tunnel, decrypted)
+            else:
+                request = json.loads(read_body(reader, headers) or "{}")
+                with self.lock:
+                    body = self.control(request)
+                respond(connection, 200, "", body)
 
-    async def handle(self, method, target, headers, body):
+    def serve_request(self, tunnel, reader):
+        method, target, headers = read_head(reader)
+        if "expect" in headers:
+            tunnel.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
+        start, body = time.monotonic(), read_body(reader, headers)
         path, _, query = target.partition("?")
-        if path == "/control":
-            return 200, "", self.control(json.loads(body or "{}"))
-        key = path[1:].partition("/")[2]
+        key = path[1:]
+        delay = self.delay if method == "GET" and key else 0
+        # An object appears only at the end of its upload.
+        sleep_until(start + delay + self.request_seconds + len(body) / self.bytes_per_second)
+        with self.lock:
+            status, extra, body = self.handle(method, key, query, headers, body)
+        sleep_until(time.monotonic() + len(body) / self.bytes_per_second)
+        respond(tunnel, status, extra, body)
+
+    def handle(self, method, key, query, headers, body):
         kind = f"{method} {key[-4:]}"
         self.requests[kind] += 1
         self.bytes[kind] += len(body)
         if not key:
             return 200, "", self.list(dict(urllib.parse.parse_qsl(query)))
-        if method == "GET" and self.delay:
-            await asyncio.sleep(self.delay)
         found = self.objects.get(key)
         if method == "DELETE":
             self.counts[key[-4:]] -= self.objects.pop(key, None) is not None
@@ -74,7 +86,7 @@ class Store:
         if not isinstance(found, bytes):
             return 404, "", error("NoSuchKey")
         first, last = map(int, headers["range"].removeprefix("bytes=").split("-"))
-        part = found[first:last + 1]
+        part = memoryview(found)[first:last + 1]
         self.bytes[kind] += len(part)
         return 206, f"ETag: {etag(found)}\r\nContent-Range: bytes {first}-{first + len(part) - 1}/{len(found)}\r\n", part
 
@@ -111,9 +123,31 @@ class Store:
         return json.dumps({"objects": self.counts, "requests": self.requests, "bytes": self.bytes}).encode()
 
 
-async def sleep_until(due):
+def read_head(reader):
+    """Returns the method, the target and the headers of the next request."""
+    lines = []
+    while (line := reader.readline()) != b"\r\n":
+        if not line:
+            raise EOFError
+        lines.append(line.decode().rstrip())
+    method, target, _ = lines[0].split()
+    return method, target, {name.lower(): value for name, _, value in (it.partition(": ") for it in lines[1:])}
+
+
+def read_body(reader, headers):
+    length = int(headers.get("content-length", 0))
+    if len(body := reader.read(length)) < length:
+        raise EOFError
+    return body
+
+
+def respond(connection, status, extra, body):
+    connection.sendall(f"HTTP/1.1 {status} -\r\nContent-Length: {len(body)}\r\n{extra}\r\n".encode() + body)
+
+
+def sleep_until(due):
     if (seconds := due - time.monotonic()) > 0:
-        await asyncio.sleep(seconds)
+        time.sleep(seconds)
 
 
 def etag(body):
@@ -125,12 +159,15 @@ def error(code):
     return f"<Error><Code>{code}</Code></Error>".encode()
 
 
-async def main():
-    store = Store()
-    server = await asyncio.start_server(store.serve, "127.0.0.1", int(sys.argv[1]), limit=BUFFER_BYTES, backlog=4096)
+def main():
+    port, certificate, key = sys.argv[1:]
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificate, key)
+    store, listener = Store(tls), socket.create_server(("127.0.0.1", int(port)), backlog=4096)
     print("ready", flush=True)
-    await server.serve_forever()
+    while True:
+        threading.Thread(target=store.serve, args=[listener.accept()[0]], daemon=True).start()
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    main()

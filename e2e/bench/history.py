@@ -44,23 +44,16 @@ class Writer(Pyramid):
     """A Writer with its own object store."""
 
     options = SHORT_WAITS
-
-    def __enter__(self):
-        self.url, self.listen, self.ops = (f"127.0.0.1:{free_port()}" for _ in range(3))
-        self.store = Program([sys.executable, HERE / "fake_s3.py", self.url.split(":")[1]], "ready", self.tools.scratch)
-        self.store.start()
-        return super().__enter__()
-
-    def __exit__(self, *_):
-        super().__exit__()
-        self.store.stop()
+    store_options = None
 
     def program(self, memory="1GiB"):
-        options = ["--object-store", "s3://bench", "--store-endpoint", f"http://{self.url}", "--listen", self.listen,
-                   "--admin-listen", "127.0.0.1:0", "--local-listen", "127.0.0.1:0", "--ops-listen", self.ops,
-                   "--max-memory-bytes", memory, *self.options]
-        keys = {"AWS_ACCESS_KEY_ID": "unused", "AWS_SECRET_ACCESS_KEY": "unused"}
-        return Program([self.tools.pyramid, "dev", *options], r"(?m)^ready|pyramid stream", self.directory, keys)
+        # A restart keeps the store and the ports.
+        if not self.store_options:
+            self.store_options = self.start_s3()
+            self.listen, self.ops = (f"127.0.0.1:{free_port()}" for _ in range(2))
+        options = [*self.store_options, "--listen", self.listen, "--admin-listen", "127.0.0.1:0",
+                   "--local-listen", "127.0.0.1:0", "--ops-listen", self.ops, "--max-memory-bytes", memory, *self.options]
+        return Program([self.tools.pyramid, "dev", *options], r"(?m)^ready|pyramid stream", self.directory, self.s3_environment)
 
     def restart(self, change=None, memory="1GiB"):
         """Calls `change` with the State in the newest checkpoint. Returns the start time in seconds."""
@@ -78,7 +71,7 @@ class Writer(Pyramid):
         return time.monotonic() - start
 
     def control(self, **request):
-        with urllib.request.urlopen(f"http://{self.url}/control", json.dumps(request).encode()) as response:
+        with urllib.request.urlopen(f"{self.s3_url}/control", json.dumps(request).encode()) as response:
             return json.load(response)
 
     def metric(self, name):
@@ -212,7 +205,7 @@ def measure_slow(tools, arguments):
 
         def replay(name):
             start = time.monotonic()
-            assert writer.stream("read", name, "--store-http").count(b"\n") == seals
+            assert writer.stream("read", name).count(b"\n") == seals
             return time.monotonic() - start
 
         for seals in range(step, arguments.seals + 1, step):

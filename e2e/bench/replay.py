@@ -100,8 +100,8 @@ class History(Pyramid):
         ops = f"127.0.0.1:{free_port()}"
         self.start_program(name, [
             self.tools.pyramid.with_name("pyramid-pusher"), f"--writer={info['writer']}", f"--tls={info['tls']}/pusher",
-            "--store-http", f"--pod-name={name}", f"--subscriptions={targets}", f"--local-listen={local}",
-            f"--ops-listen={ops}"], r"(?m)^ready")
+            f"--pod-name={name}", f"--subscriptions={targets}", f"--local-listen={local}", f"--ops-listen={ops}"],
+            r"(?m)^ready", self.s3_environment)
         return f"http://{local}/v1", f"http://{ops}/metrics"
 
     def chunk_gets(self):

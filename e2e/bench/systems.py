@@ -26,6 +26,7 @@ WORKLOAD_TIMEOUT = 300
 SYNC_DELAY_US = 2_000
 # S3 takes this long for each request, and moves the bytes of each at this rate.
 S3_SECONDS, S3_BYTES_PER_SECOND = 0.030, 90e6
+S3_BUCKET, S3_REGION = "bench", "us-east-1"
 ASSIGNED_PORTS = set()
 
 
@@ -163,6 +164,8 @@ class Pyramid(System):
     options = ()
     # The store is a model of S3 that is this many times slower than S3. With 0, it is a directory.
     s3_slowdown = 0
+    # The variables with which every program reaches the model of S3.
+    s3_environment = {}
     # A client retries refused appends, so a Writer that is stuck must not hold up the other runs for long.
     workload_timeout = 120
 
@@ -170,7 +173,7 @@ class Pyramid(System):
         ports = (f"--{port}=127.0.0.1:0" for port in ("listen", "admin-listen", "local-listen"))
         options = [f"--replicas={self.replicas}", *ports, *self.options, *(self.start_s3() if self.s3_slowdown else ())]
         return Program(self.on_volume(self.tools.pyramid, "dev", *options),
-                       r"(?m)^ready|pyramid stream", self.directory)
+                       r"(?m)^ready|pyramid stream", self.directory, self.s3_environment)
 
     def start_s3(self):
         """Returns the flags that select the store."""
@@ -179,10 +182,13 @@ class Pyramid(System):
         directory.mkdir()
         for name in ("accessKeyId", "secretAccessKey"):
             (directory / name).write_text("unused")
-        store = Program([sys.executable, Path(__file__).resolve().with_name("fake_s3.py"), port], "ready", directory)
+        certificate, key = self_signed(directory, f"DNS:{S3_BUCKET}.s3.{S3_REGION}.amazonaws.com")
+        store = Program([sys.executable, Path(__file__).resolve().with_name("fake_s3.py"), port, certificate, key],
+                        "ready", directory)
         store.start()
         self.cleanup.callback(store.stop)
-        return ["--object-store=s3://bench", f"--store-endpoint={self.s3_url}", f"--store-credentials={directory}"]
+        self.s3_environment = {"HTTPS_PROXY": self.s3_url, "NO_PROXY": "", "PYRAMID_STORE_CA": str(certificate)}
+        return [f"--object-store=s3://{S3_BUCKET}", f"--store-region={S3_REGION}", f"--store-credentials={directory}"]
 
     def prepare(self):
         # The store slows down only now, because the start makes about 40 requests, one after another.
@@ -202,8 +208,8 @@ class Pyramid(System):
     def stream(self, *arguments):
         """Runs `pyramid stream` and returns its output."""
         command = [self.tools.pyramid, "stream", *map(str, arguments)]
-        return subprocess.run(command, cwd=self.directory, stdout=subprocess.PIPE, check=True,
-                              timeout=self.workload_timeout).stdout
+        return subprocess.run(command, cwd=self.directory, env=os.environ | self.s3_environment, stdout=subprocess.PIPE,
+                              check=True, timeout=self.workload_timeout).stdout
 
     def second_tenant(self):
         """Returns the flag with which a workload uses an identity of another namespace."""
@@ -273,6 +279,16 @@ def processor_seconds(pid):
     """Returns the CPU time of a process, or with `PID/task/ID` that of a thread."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def self_signed(directory, name):
+    """Creates a server certificate that is its own trust root. Returns its path and that of its key."""
+    certificate, key = directory / "certificate.pem", directory / "key.pem"
+    # The default configuration would make it a CA, which rustls refuses for a server.
+    subprocess.run(["openssl", "req", "-config", os.devnull, "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256",
+                    "-nodes", "-subj", "/CN=bench", "-addext", f"subjectAltName={name}", "-keyout", key, "-out", certificate],
+                   check=True, capture_output=True)
+    return certificate, key
 
 
 def free_port():
