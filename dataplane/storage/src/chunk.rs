@@ -36,8 +36,8 @@ mod tests;
 pub use self::{
     decode::Chunk,
     encode::{
-        ChunkIdentity, EncryptError, EncryptedChunk, encrypt, encrypt_with_digest, head_len,
-        is_placeholder, lost,
+        ChunkIdentity, ContentDigest, EncryptError, EncryptedChunk, encrypt, encrypt_with_digest,
+        head_len, is_placeholder, lost,
     },
     format::{
         ChunkHeader, ChunkOutline, DIGEST_LEN, DIGEST_START, DIGEST_UNKNOWN, DamagedError,

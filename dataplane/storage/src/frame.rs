@@ -27,7 +27,7 @@
 use std::{io::Cursor, mem, ops::Range};
 
 use blake3::Hasher;
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, Bytes};
 use pyramid_cipher::{BLOCK_LEN, IV_LEN};
 use pyramid_protocol::compression::Frame as ZstdFrame;
 use pyramid_runtime::Entropy;
@@ -228,23 +228,60 @@ pub(crate) fn open(
     ciphertext: &[u8],
     decompressor: &mut Decompressor,
 ) -> Result<Vec<u8>, CorruptError> {
-    if u64::try_from(ciphertext.len()) != Ok(row.cipher_len()) {
-        return Err(CorruptError);
-    }
-    tag(row, binding, ciphertext).verify(&row.tag)?;
     decompressor.with_buffer(ciphertext.len(), |buffer, decompressor| {
-        let key = binding.keys.encryption();
-        let packed =
-            pyramid_cipher::decrypt(key, &row.iv, ciphertext, buffer).ok_or(CorruptError)?;
-        if u32::try_from(packed.len()) != Ok(row.packed_len) {
-            return Err(CorruptError);
-        }
+        let packed = decrypt(row, binding, ciphertext, buffer)?;
         if row.compressed {
             decompressor.decompress(packed, row.plain_len)
         } else {
             Ok(packed.to_vec())
         }
     })
+}
+
+/// A part of a frame's plaintext, and the insert that follows it.
+pub(crate) type FramePart = (Vec<u8>, Option<ZstdFrame>);
+
+/// Works like [`open`], but leaves the [inserts](PlainFrame::inserts) compressed. They are every
+/// second zstd frame, provided that some plaintext precedes each of them.
+pub(crate) fn open_parts(
+    row: &FrameRow,
+    binding: &FrameBinding<'_>,
+    ciphertext: &[u8],
+    decompressor: &mut Decompressor,
+) -> Result<Vec<FramePart>, CorruptError> {
+    decompressor.with_buffer(ciphertext.len(), |buffer, decompressor| {
+        let mut packed = decrypt(row, binding, ciphertext, buffer)?;
+        if !row.compressed {
+            return Ok(vec![(packed.to_vec(), None)]);
+        }
+        if declared_len(packed) != Some(row.plain_len.into()) {
+            return Err(CorruptError);
+        }
+        let mut parts = Vec::new();
+        while let Some((part, plain_len)) = take_zstd_frame(&mut packed) {
+            let plain = decompressor.decompress(part, plain_len)?;
+            let insert = take_zstd_frame(&mut packed)
+                .map(|(insert, _)| ZstdFrame::parse(Bytes::copy_from_slice(insert)));
+            parts.push((plain, insert.transpose().map_err(|_| CorruptError)?));
+        }
+        Ok(parts)
+    })
+}
+
+/// Authenticates a frame, and decrypts it into `buffer`.
+fn decrypt<'a>(
+    row: &FrameRow,
+    binding: &FrameBinding<'_>,
+    ciphertext: &[u8],
+    buffer: &'a mut [u8],
+) -> Result<&'a [u8], CorruptError> {
+    if u64::try_from(ciphertext.len()) != Ok(row.cipher_len()) {
+        return Err(CorruptError);
+    }
+    tag(row, binding, ciphertext).verify(&row.tag)?;
+    pyramid_cipher::decrypt(binding.keys.encryption(), &row.iv, ciphertext, buffer)
+        .filter(|packed| u32::try_from(packed.len()) == Ok(row.packed_len))
+        .ok_or(CorruptError)
 }
 
 fn tag(row: &FrameRow, binding: &FrameBinding<'_>, ciphertext: &[u8]) -> Mac {
@@ -553,21 +590,28 @@ impl Decompressor {
     }
 }
 
-/// Returns the sum of the content sizes, if `packed` has only standard zstd frames without a
-/// dictionary, each of which declares a size above zero.
+/// Returns the sum of the content sizes, if `packed` has only valid zstd frames.
 fn declared_len(mut packed: &[u8]) -> Option<u64> {
     let mut len = 0_u64;
     while !packed.is_empty() {
-        if !packed.starts_with(&MAGIC) || zstd_safe::get_dict_id_from_frame(packed).is_some() {
-            return None;
-        }
-        let content_len = zstd_safe::get_frame_content_size(packed)
-            .ok()?
-            .filter(|len| *len > 0)?;
-        len = len.checked_add(content_len)?;
-        packed = packed.get(zstd_safe::find_frame_compressed_size(packed).ok()?..)?;
+        let (_, content_len) = take_zstd_frame(&mut packed)?;
+        len = len.checked_add(content_len.into())?;
     }
     Some(len)
+}
+
+/// Consumes a standard zstd frame without a dictionary, which must declare a size above zero.
+/// Returns the frame and that size.
+fn take_zstd_frame<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], u32)> {
+    let packed = *rest;
+    if !packed.starts_with(&MAGIC) || zstd_safe::get_dict_id_from_frame(packed).is_some() {
+        return None;
+    }
+    let content_len = zstd_safe::get_frame_content_size(packed)
+        .ok()?
+        .filter(|len| *len > 0)?;
+    let frame = rest.split_off(..zstd_safe::find_frame_compressed_size(packed).ok()?)?;
+    Some((frame, content_len.try_into().ok()?))
 }
 
 /// A possibly malformed frame for tests and fuzzing.

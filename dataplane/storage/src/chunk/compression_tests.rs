@@ -4,7 +4,7 @@ use pyramid_protocol::compression::Frame;
 use pyramid_protocol::{Batch, Offset, StoredBatch, StoredRecords};
 
 use super::fixture::{TestStream, batch, run};
-use super::{Chunk, EncryptError, EncryptedChunk, encrypt, merge};
+use super::{Chunk, EncryptError, EncryptedChunk, encrypt, encrypt_with_digest, merge};
 
 /// Compresses the batch like a client that uses this level.
 fn compressed(batch: &Batch, level: i32) -> StoredBatch {
@@ -114,4 +114,43 @@ fn frame_with_other_records_is_not_encrypted() {
             base_offset: Offset::START
         })
     );
+}
+
+#[test]
+fn verify_detects_a_batch_that_changed_after_its_digest() {
+    let stream = TestStream::new(1);
+    let identity = stream.identity();
+    let plain = run(0, 4, 20_000);
+    let right = [
+        compressed(&plain[0], 1),
+        (&plain[1]).into(),
+        compressed(&plain[2], 1),
+        compressed(&plain[3], 1),
+    ];
+    let digest = identity.digest_after(&right).unwrap();
+    let is_verified = |batches: &[StoredBatch]| {
+        let encrypted = encrypt_with_digest(&identity, batches, digest.clone(), &stream.entropy);
+        encrypted.unwrap().verify(&identity).is_ok()
+    };
+    assert!(is_verified(&right));
+    assert!(!is_verified(&right[..3]));
+    assert!(!is_verified(&right[1..]));
+    for number in 0..right.len() {
+        let mut wrong = right.clone();
+        wrong[number].append_time_ms += 1;
+        assert!(!is_verified(&wrong), "time of batch {number}");
+    }
+    for number in [0, 2, 3] {
+        let mut wrong = right.clone();
+        wrong[number].records_crc32c ^= 1;
+        assert!(!is_verified(&wrong), "checksum of batch {number}");
+
+        // The middle of the frame is random data, so its structure stays valid.
+        let mut bytes = right[number].records.bytes().to_vec();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        let mut wrong = right.clone();
+        wrong[number].records = StoredRecords::Compressed(Frame::parse(bytes.into()).unwrap());
+        assert!(!is_verified(&wrong), "frame of batch {number}");
+    }
 }

@@ -2,13 +2,18 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use pyramid_protocol::{
     Batch, Offset, StreamId,
+    compression::Frame as ZstdFrame,
     pb::{stored::v1 as stored, v1 as pb},
 };
 use sha2::{Digest, Sha256};
 
-use super::format::{ChunkHeader, DamagedError, Frame, HEADER_LEN, decode_batches, table_frames};
+use super::format::{
+    ChunkHeader, DamagedError, Frame, HEADER_LEN, decode_batches, split_off_batch_start,
+    table_frames,
+};
 use crate::{
     cluster_id::ClusterId,
     frame::{self, CorruptError, Decompressor, FrameBinding, FrameRow, FrameTable},
@@ -264,19 +269,58 @@ impl Chunk {
         decompressor: &mut Decompressor,
     ) -> Result<Vec<Batch>, CorruptError> {
         let row = self.table.row(frame).ok_or(CorruptError)?;
-        let number = u32::try_from(frame).map_err(|_| CorruptError)?;
-        let binding = FrameBinding {
-            number,
-            context: &self.context,
-            keys: &self.keys,
-        };
-        let plain = frame::open(row, &binding, ciphertext, decompressor)?;
+        let plain = frame::open(row, &self.binding(frame)?, ciphertext, decompressor)?;
         let batches = decode_batches(plain.into())?;
         if self.batches_match_row(frame, row, &batches) {
             Ok(batches)
         } else {
             Err(CorruptError)
         }
+    }
+
+    /// Checks the whole `object` like [`Chunk::open_all`], but does not decompress the zstd frames
+    /// that it has kept from appends. `visit` gets such a batch without records, and with its frame.
+    pub(super) fn visit_stored(
+        &self,
+        object: &[u8],
+        mut visit: impl FnMut(&Batch, Option<&ZstdFrame>),
+    ) -> Result<(), CorruptError> {
+        if u64::try_from(object.len()) != Ok(self.header.total_len) {
+            return Err(CorruptError);
+        }
+        let mut decompressor = Decompressor::default();
+        for (frame, row) in self.table.rows().iter().enumerate() {
+            let ciphertext = self.table.ciphertext(frame, object).ok_or(CorruptError)?;
+            let parts =
+                frame::open_parts(row, &self.binding(frame)?, ciphertext, &mut decompressor)?;
+            let mut batches = Vec::new();
+            for (plain, insert) in parts {
+                let mut content = Bytes::from(plain);
+                let last = insert
+                    .as_ref()
+                    .map(|it| split_off_batch_start(&mut content, it.content_len()))
+                    .transpose()?;
+                let whole = decode_batches(content)?;
+                whole.iter().for_each(|batch| visit(batch, None));
+                batches.extend(whole);
+                if let Some(last) = last {
+                    visit(&last, insert.as_ref());
+                    batches.push(last);
+                }
+            }
+            if !self.batches_match_row(frame, row, &batches) {
+                return Err(CorruptError);
+            }
+        }
+        Ok(())
+    }
+
+    fn binding(&self, frame: usize) -> Result<FrameBinding<'_>, CorruptError> {
+        Ok(FrameBinding {
+            number: u32::try_from(frame).map_err(|_| CorruptError)?,
+            context: &self.context,
+            keys: &self.keys,
+        })
     }
 
     /// Returns whether the batches of a frame are consistent with its row and the next row.

@@ -1,8 +1,9 @@
 //! Encrypts batches into a chunk and builds the reference that the log stores for it.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
+use pyramid_protocol::compression::Frame as ZstdFrame;
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::{Batch, Offset, StoredBatch, StoredRecords, StreamId};
 use pyramid_runtime::Entropy;
@@ -16,7 +17,7 @@ use super::{
     },
 };
 use crate::{
-    frame::{self, FrameBinding, FrameEncryptor, TAG_LEN},
+    frame::{self, Decompressor, FrameBinding, FrameEncryptor, TAG_LEN},
     keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
     object_names::ObjectNames,
     object_store::ObjectKey,
@@ -47,13 +48,108 @@ impl ChunkIdentity<'_> {
     /// # Errors
     ///
     /// Fails if a batch is damaged.
-    pub fn digest_after(&self, batches: &[StoredBatch]) -> Result<[u8; DIGEST_LEN], EncryptError> {
-        let mut digest = DigestChain::new(self.stream_key, self.digest_before);
+    pub fn digest_after(&self, batches: &[StoredBatch]) -> Result<ContentDigest, EncryptError> {
+        let mut chain = DigestChain::new(self.stream_key, self.digest_before);
+        let mut after_frames = BTreeMap::new();
+        let mut decompressor = Decompressor::default();
         for batch in batches {
-            digest.push(&verified(batch)?);
+            let Some(frame) = kept_frame(batch) else {
+                chain.push(&verified(batch)?);
+                continue;
+            };
+            // The fingerprint comes first, so a later change of the frame cannot go unnoticed.
+            let fingerprint = chain.fingerprint(&batch.encode_fixed(), frame.bytes());
+            push_frame(&mut chain, batch, frame, &mut decompressor).ok_or(
+                EncryptError::DamagedBatch {
+                    base_offset: batch.base_offset,
+                },
+            )?;
+            after_frames.insert(fingerprint, chain.digest());
         }
-        Ok(digest.digest())
+        Ok(ContentDigest {
+            digest: chain.digest(),
+            after_frames,
+        })
     }
+}
+
+/// The digest that the batches of a chunk lead to, and what [`EncryptedChunk::verify`] needs to
+/// compute it again without decompressing their frames.
+#[derive(Clone, Debug)]
+pub struct ContentDigest {
+    digest: [u8; DIGEST_LEN],
+    /// The digest after each batch that keeps its frame, by its [`DigestChain::fingerprint`].
+    after_frames: BTreeMap<[u8; DIGEST_LEN], [u8; DIGEST_LEN]>,
+}
+
+impl ContentDigest {
+    /// Creates the value for batches that are not compressed, and whose digest is known.
+    #[must_use]
+    pub fn new(digest: [u8; DIGEST_LEN]) -> Self {
+        Self {
+            digest,
+            after_frames: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the stream's digest after the batches.
+    #[must_use]
+    pub fn get(&self) -> [u8; DIGEST_LEN] {
+        self.digest
+    }
+
+    /// Returns whether the content of the whole `object` leads from `chain` to this digest.
+    fn matches(&self, mut chain: DigestChain, chunk: &Chunk, object: &[u8]) -> bool {
+        let mut are_frames_known = true;
+        let visited = chunk.visit_stored(object, |batch, frame| {
+            let Some(frame) = frame else {
+                chain.push(batch);
+                return;
+            };
+            let fingerprint = chain.fingerprint(&batch.encode_fixed(), frame.bytes());
+            match self.after_frames.get(&fingerprint) {
+                Some(digest) => chain.skip_to(*digest),
+                None => are_frames_known = false,
+            }
+        });
+        visited.is_ok() && are_frames_known && chain.digest() == self.digest
+    }
+}
+
+/// Returns the zstd frame of a batch, if its chunk stores that unchanged.
+fn kept_frame(batch: &StoredBatch) -> Option<&ZstdFrame> {
+    match &batch.records {
+        StoredRecords::Compressed(frame) => frame.is_worth_keeping().then_some(frame),
+        StoredRecords::Plain(_) => None,
+    }
+}
+
+/// Adds a batch that keeps its `frame` to `chain`. Returns `None` if it is damaged.
+///
+/// The verification of the chunk relies on the result. So this uses the decoder of chunk readers,
+/// and hashes the records both before and after it verifies their checksum.
+fn push_frame(
+    chain: &mut DigestChain,
+    batch: &StoredBatch,
+    frame: &ZstdFrame,
+    decompressor: &mut Decompressor,
+) -> Option<()> {
+    let content_len = frame.content_len().try_into().ok()?;
+    let plain = Batch {
+        base_offset: batch.base_offset,
+        append_time_ms: batch.append_time_ms,
+        record_count: batch.record_count,
+        records_crc32c: batch.records_crc32c,
+        records: decompressor
+            .decompress(frame.bytes(), content_len)
+            .ok()?
+            .into(),
+    };
+    let mut second = chain.clone();
+    chain.push(&plain);
+    plain.verify().ok()?;
+    second.push(&plain);
+    (chain.digest() == second.digest()).then_some(())
 }
 
 /// Returns a batch with plain records that match their checksum.
@@ -92,7 +188,7 @@ pub struct EncryptedChunk {
     chunk_ref: stored::ChunkRef,
     digests: Digests,
     /// The digest that the batches lead to. Only an erasure makes it differ from `digests.after`.
-    content_digest: [u8; DIGEST_LEN],
+    content_digest: ContentDigest,
 }
 
 /// Encrypts consecutive batches under a new random key and assigns a unique object key. This takes
@@ -124,7 +220,7 @@ pub fn encrypt(
 pub fn encrypt_with_digest(
     identity: &ChunkIdentity<'_>,
     batches: &[StoredBatch],
-    digest_after: [u8; DIGEST_LEN],
+    digest_after: ContentDigest,
     entropy: &dyn Entropy,
 ) -> Result<EncryptedChunk, EncryptError> {
     build(identity, batches, digest_after, None, entropy)
@@ -134,10 +230,14 @@ pub fn encrypt_with_digest(
 pub(super) fn build(
     identity: &ChunkIdentity<'_>,
     batches: &[StoredBatch],
-    digest_after: [u8; DIGEST_LEN],
+    digest_after: ContentDigest,
     erased_by: Option<ErasureOrigin>,
     entropy: &dyn Entropy,
 ) -> Result<EncryptedChunk, EncryptError> {
+    let digests = Digests {
+        before: identity.digest_before,
+        after: digest_after.get(),
+    };
     let content_digest = if erased_by.is_some() {
         identity.digest_after(batches)?
     } else {
@@ -168,10 +268,6 @@ pub(super) fn build(
     }
     let (rows, mut object) = encryptor.finish();
 
-    let digests = Digests {
-        before: identity.digest_before,
-        after: digest_after,
-    };
     let header = ChunkHeader {
         frame_count,
         total_len: u64::try_from(object.len()).map_err(|_| EncryptError::TooLarge)?,
@@ -271,13 +367,9 @@ fn encode_frame<'a>(
     buffer.clear();
     for batch in batches {
         encode_batch_start(batch, buffer);
-        match &batch.records {
-            StoredRecords::Compressed(frame) if frame.is_worth_keeping() => {
-                inserts.push((buffer.len(), frame));
-            }
-            StoredRecords::Plain(_) | StoredRecords::Compressed(_) => {
-                buffer.extend_from_slice(&verified(batch)?.records);
-            }
+        match kept_frame(batch) {
+            Some(frame) => inserts.push((buffer.len(), frame)),
+            None => buffer.extend_from_slice(&verified(batch)?.records),
         }
     }
     Ok(frame::PlainFrame {
@@ -357,6 +449,10 @@ impl EncryptedChunk {
     /// the original batches. This runs before every upload, so that a memory error or a codec bug
     /// cannot corrupt the only copy.
     ///
+    /// The zstd frame of an append is not decompressed again. It must be the one that
+    /// [`ChunkIdentity::digest_after`] has decompressed, with the same fixed fields and in the same
+    /// place.
+    ///
     /// # Errors
     ///
     /// Fails if the chunk cannot be opened or its content differs. The caller should encrypt the
@@ -369,8 +465,10 @@ impl EncryptedChunk {
             ..
         } = identity;
         let chunk = Chunk::open_ref(names, *stream_id, &self.chunk_ref, stream_key, &self.bytes)?;
-        let expected = (self.digests, self.content_digest);
-        if chunk.read_digests(stream_key, &self.bytes) == Some(expected) {
+        let chain = DigestChain::new(stream_key, self.digests.before);
+        if chunk.header().digests(stream_key) == Some(self.digests)
+            && self.content_digest.matches(chain, &chunk, &self.bytes)
+        {
             Ok(())
         } else {
             Err(DamagedError::new(self.key.as_str()))
@@ -443,22 +541,12 @@ impl Chunk {
     /// one to the second. In a chunk with erasures, they only have to match the head.
     #[must_use]
     pub fn verify_content(&self, stream_key: &StreamKey, object: &Bytes) -> Option<Digests> {
-        let (digests, content_digest) = self.read_digests(stream_key, object)?;
-        (content_digest == digests.after || self.header().erased_by.is_some()).then_some(digests)
-    }
-
-    /// Opens every frame. Returns the digests in the header, and the one that the records lead to.
-    fn read_digests(
-        &self,
-        stream_key: &StreamKey,
-        object: &Bytes,
-    ) -> Option<(Digests, [u8; DIGEST_LEN])> {
         let digests = self.header().digests(stream_key)?;
         let mut digest = DigestChain::new(stream_key, digests.before);
         for batches in self.open_frames(object).ok()? {
             batches.ok()?.iter().for_each(|batch| digest.push(batch));
         }
-        Some((digests, digest.digest()))
+        (digest.digest() == digests.after || self.header().erased_by.is_some()).then_some(digests)
     }
 
     /// Rebuilds the log's reference to this chunk during recovery. `head` must start with the bytes
@@ -511,8 +599,12 @@ mod tests {
         let identity = stream.identity();
         let digest_after = identity.digest_after(&[(&right).into()]).unwrap();
         let verified = |batch: Batch| {
-            let encrypted =
-                encrypt_with_digest(&identity, &[batch.into()], digest_after, &stream.entropy);
+            let encrypted = encrypt_with_digest(
+                &identity,
+                &[batch.into()],
+                digest_after.clone(),
+                &stream.entropy,
+            );
             let encrypted = encrypted.unwrap();
             let chunk = Chunk::open("chunk", &stream.key, &encrypted.bytes).unwrap();
             assert!(chunk.open_all(&encrypted.bytes).is_ok());
@@ -530,13 +622,13 @@ mod tests {
             build(
                 &identity,
                 &batches,
-                [1; DIGEST_LEN],
+                ContentDigest::new([1; DIGEST_LEN]),
                 Some(ErasureOrigin::default()),
                 &stream.entropy,
             )
             .unwrap()
         });
-        wrong.content_digest = right.content_digest;
+        wrong.content_digest = right.content_digest.clone();
         assert_eq!(
             [right, wrong].map(|it| it.verify(&identity).is_ok()),
             [true, false]
@@ -684,7 +776,7 @@ mod tests {
             ..stream.identity()
         };
         assert_eq!(
-            identity.digest_after(&stored(second)).unwrap(),
+            identity.digest_after(&stored(second)).unwrap().get(),
             encrypted.digest_after(),
             "chunk boundaries must not affect the digest"
         );

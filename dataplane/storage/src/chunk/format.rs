@@ -429,10 +429,7 @@ pub(super) fn encode_batch_start(batch: &StoredBatch, content: &mut Vec<u8>) {
 pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, CorruptError> {
     let mut batches = Vec::new();
     while content.has_remaining() {
-        if content.get_u8() != BATCHES_TAG {
-            return Err(CorruptError);
-        }
-        let len = prost::decode_length_delimiter(&mut content).map_err(|_| CorruptError)?;
+        let len = take_batch_len(&mut content)?;
         if len > content.remaining() {
             return Err(CorruptError);
         }
@@ -441,6 +438,29 @@ pub(super) fn decode_batches(mut content: Bytes) -> Result<Vec<Batch>, CorruptEr
         batches.push(batch);
     }
     Ok(batches)
+}
+
+/// Removes the start of a batch from the end of `content`, which `records_len` bytes of its records
+/// follow. Returns the batch without them.
+pub(super) fn split_off_batch_start(
+    content: &mut Bytes,
+    records_len: usize,
+) -> Result<Batch, CorruptError> {
+    let len = FIXED_LEN + records_len;
+    let start_len = 1 + prost::length_delimiter_len(len) + FIXED_LEN;
+    let mut start = content.split_off(content.len().checked_sub(start_len).ok_or(CorruptError)?);
+    if take_batch_len(&mut start)? != len {
+        return Err(CorruptError);
+    }
+    Batch::decode(start).map_err(|_| CorruptError)
+}
+
+/// Consumes the tag and the length prefix of a batch.
+fn take_batch_len(content: &mut Bytes) -> Result<usize, CorruptError> {
+    if content.try_get_u8().ok() != Some(BATCHES_TAG) {
+        return Err(CorruptError);
+    }
+    prost::decode_length_delimiter(content).map_err(|_| CorruptError)
 }
 
 /// The length of a digest in bytes.
@@ -486,6 +506,24 @@ impl DigestChain {
         self.mac.update(&batch.record_count.to_le_bytes());
         self.mac.update(&self.digest);
         self.digest = self.mac.finish();
+    }
+
+    /// Hashes all that the next digest depends on, for a batch with these fixed fields whose records
+    /// are the content of `zstd_frame`.
+    pub(super) fn fingerprint(
+        &mut self,
+        fixed: &[u8; FIXED_LEN],
+        zstd_frame: &[u8],
+    ) -> [u8; DIGEST_LEN] {
+        self.mac.update(zstd_frame);
+        self.mac.update(fixed);
+        self.mac.update(&self.digest);
+        self.mac.finish()
+    }
+
+    /// Continues from `digest`, which is known to follow the next batch.
+    pub(super) fn skip_to(&mut self, digest: [u8; DIGEST_LEN]) {
+        self.digest = digest;
     }
 
     /// Returns the digest of all batches added so far.

@@ -7,7 +7,7 @@ use pyramid_runtime::Entropy;
 
 use super::{
     decode::Chunk,
-    encode::{ChunkIdentity, EncryptedChunk, build},
+    encode::{ChunkIdentity, ContentDigest, EncryptedChunk, build},
     format::{ChunkHeader, DIGEST_UNKNOWN, DamagedError, DigestChain, Digests, ErasureOrigin},
 };
 use crate::{keys::StreamKey, object_names::ObjectNames};
@@ -155,7 +155,7 @@ impl SourceContent {
         let encrypted = build(
             &identity,
             &batches,
-            digests.after,
+            ContentDigest::new(digests.after),
             header.erased_by,
             entropy,
         )

@@ -533,7 +533,11 @@ fn leaked_generation_reveals_nothing_about_later_chunks() {
     assert!(!opens(leaked, &new) && !leaked.has_wrapped(&new.chunk_ref().wrapped_key));
 
     // The leaked key computes the digest of a guess, so the chunk must not show that digest.
-    let guess = stream.identity().digest_after(&stored(&records)).unwrap();
+    let guess = stream
+        .identity()
+        .digest_after(&stored(&records))
+        .unwrap()
+        .get();
     assert_eq!((old.digest_after(), new.digest_after()), (guess, guess));
     assert!(
         !new.bytes()

@@ -289,8 +289,8 @@ async fn with_forged_chunk(lost: &Machine, epoch: u64) -> Machine {
         stream.last_time_ms,
         &records,
     ))];
-    let plain = chunk::encrypt_with_digest(&identity, &batches, stream.last_digest, &SystemEntropy)
-        .unwrap();
+    let digest = chunk::ContentDigest::new(stream.last_digest);
+    let plain = chunk::encrypt_with_digest(&identity, &batches, digest, &SystemEntropy).unwrap();
     let object = (plain.chunk_ref(), plain.bytes());
     let select = |batch: &Batch| batch.erase(|at, _| at == Offset::START);
     let at = (1, ErasureOrigin { epoch: 0, index: 1 });

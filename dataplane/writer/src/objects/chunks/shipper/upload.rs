@@ -24,7 +24,7 @@ use pyramid_runtime::text::error_chain;
 use pyramid_runtime::threads::Priority;
 use pyramid_runtime::{Backoff, Entropy, millis};
 use pyramid_state::{ControlRefusal, Stream};
-use pyramid_storage::chunk::{self, ChunkIdentity, DIGEST_LEN, EncryptedChunk};
+use pyramid_storage::chunk::{self, ChunkIdentity, ContentDigest, DIGEST_LEN, EncryptedChunk};
 use pyramid_storage::object_store::Condition;
 use pyramid_wal::Wal;
 use tokio::sync::{Mutex as AsyncMutex, Notify, Semaphore, mpsc, oneshot};
@@ -122,7 +122,7 @@ fn log_failure(stream_id: StreamId, error: &Error, wait: Duration) {
 fn encrypt_and_verify(
     identity: &ChunkIdentity<'_>,
     batches: Vec<StoredBatch>,
-    digest_after: [u8; DIGEST_LEN],
+    digest_after: ContentDigest,
     entropy: &dyn Entropy,
 ) -> Result<EncryptedChunk, Error> {
     let encrypted = chunk::encrypt_with_digest(identity, &batches, digest_after, entropy);
@@ -540,7 +540,7 @@ impl ChunkUploader {
                 };
                 let digest_after = identity.digest_after(&batches).map_err(Error::Encrypt)?;
                 // The receiver is gone after a failure.
-                let _gone = sender.send(digest_after);
+                let _gone = sender.send(digest_after.get());
                 let encrypted = encrypt_and_verify(&identity, batches, digest_after, &*entropy)?;
                 // The object's buffer has room for the records without compression.
                 let object_bytes = encrypted
@@ -676,8 +676,9 @@ mod tests {
             digest_before: chunk::DIGEST_START,
         };
         let digest = identity.digest_after(&batches("right")).unwrap();
-        let build =
-            |value| encrypt_and_verify(&identity, batches(value), digest, &entropy).map(drop);
+        let build = |value| {
+            encrypt_and_verify(&identity, batches(value), digest.clone(), &entropy).map(drop)
+        };
         build("right").unwrap();
         let changed = build("wrong");
         assert!(matches!(changed, Err(Error::Damaged(_))), "{changed:?}");
