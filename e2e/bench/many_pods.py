@@ -13,11 +13,12 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import urllib.request
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cgroup import MemoryCgroup
@@ -33,6 +34,8 @@ APPEND_PERIOD_SECONDS, SETTLE_SECONDS, IDLE_SECONDS = 20, 5, 10
 # A step fails if it makes no progress for this long.
 STALL_SECONDS = 60
 POLL_SECONDS, PROGRESS_SECONDS = 0.1, 5
+# The number of appends that are printed for each phase and error. The logs have all.
+EXAMPLES_MAX = 5
 # These refusals only send a client to another replica.
 REDIRECTS = re.compile("NOT_LEADER|UNAVAILABLE")
 
@@ -40,12 +43,24 @@ REDIRECTS = re.compile("NOT_LEADER|UNAVAILABLE")
 REFUSED, FAILED, ELECTIONS = "refusals", "failed appends before the first fault", "elections before the first fault"
 IDLE_CORES, ROLLOUT = "CPU of the idle leader", "rollout with a surge of 25%"
 KILLED, SILENT = "all deliver again after the leader is killed", "all deliver again after the leader goes silent"
+INTERRUPTED = "failed appends in the two failovers"
 CHARGED, RESIDENT = "memory charged per Pod", "resident memory per Pod"
 PEAK, OOM_KILLS = "peak memory of a replica's cgroup", "OOM kills"
 UNITS = {REFUSED: "", FAILED: "", ELECTIONS: "", IDLE_CORES: "cores", CHARGED: "KiB", RESIDENT: "KiB", PEAK: "MiB",
-         OOM_KILLS: "", ROLLOUT: "s", KILLED: "s", SILENT: "s"}
-COUNTS = (REFUSED, FAILED, ELECTIONS, OOM_KILLS)
-GOALS = dict.fromkeys(COUNTS, 0) | {IDLE_CORES: 0.5, KILLED: 15, SILENT: 15}
+         OOM_KILLS: "", ROLLOUT: "s", KILLED: "s", SILENT: "s", INTERRUPTED: ""}
+ERRORS = (REFUSED, FAILED, ELECTIONS, OOM_KILLS)
+COUNTS = (*ERRORS, INTERRUPTED)
+GOALS = dict.fromkeys(ERRORS, 0) | {IDLE_CORES: 0.5, KILLED: 15, SILENT: 15}
+
+
+def run_queue_seconds(programs):
+    """Returns how long each thread of these programs has waited for a core."""
+    seconds = {}
+    for program in programs:
+        for file in Path(f"/proc/{program.process.pid}/task").glob("*/schedstat"):
+            with suppress(OSError):
+                seconds[file] = int(file.read_text().split()[1]) / 1e9
+    return Counter(seconds)
 
 
 class Replica(Program):
@@ -92,8 +107,9 @@ class Node:
         # In a cluster, the Pods would not take CPU time from the replicas.
         command = ["nice", "-n5", program, f"--node={self.number}", f"--services={len(self.services)}", "--tls=pod-tls",
                    "--subscriptions=settings,prices-{},orders-{}", f"--store-dir={directory / 'objects'}"]
+        environment = {"PYRAMID_LOG": "warn"} | environment | {"PYRAMID_LOG_FORMAT": "json"}
         with (directory / f"log-node-{self.number}").open("w") as log:
-            self.process = subprocess.Popen(command, cwd=directory, env={"PYRAMID_LOG": "warn"} | environment, text=True,
+            self.process = subprocess.Popen(command, cwd=directory, env=environment, text=True,
                                             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log)
         threading.Thread(target=self.follow, daemon=True).start()
 
@@ -123,6 +139,7 @@ class ManyPods(System):
     def program(self):
         self.began, self.environment = time.monotonic(), dict(os.environ)
         self.figures, self.marker, self.running, self.failed_replica = {}, 0, 0, None
+        self.log_offsets = {}
         self.cli("certificate", "init", "--ca-dir=pki")
         issued = self.cli("certificate", "issue", "--ca-dir=pki", "--replica=127.0.0.1", "--out-dir=replica-tls")
         self.identity = re.search(r"spiffe://[^/]+", issued)[0] + "/ns/shop/sa/app"
@@ -158,6 +175,8 @@ class ManyPods(System):
 
     def log(self, text):
         print(f"{time.monotonic() - self.began:5.0f} s  {text}", file=sys.stderr, flush=True)
+        with (self.directory / "log-benchmark").open("a") as log:
+            print(time.strftime("%H:%M:%S", time.gmtime()), text, file=log)
 
     def record(self, name, value):
         self.figures[name] = value
@@ -212,6 +231,65 @@ class ManyPods(System):
                 logged = time.monotonic()
                 self.log(progress)
             time.sleep(POLL_SECONDS)
+
+    @contextmanager
+    def phase(self, name):
+        """Prints what tells a fault of Pyramid from a lack of CPU time, also if the phase fails."""
+        start, counters = time.monotonic(), self.counters()
+        waits = {"the Pods": (self.nodes, run_queue_seconds(self.nodes)),
+                 "the replicas": (self.server.programs, run_queue_seconds(self.server.programs))}
+        try:
+            yield
+        finally:
+            seconds = time.monotonic() - start
+            shares = (f"{max((run_queue_seconds(programs) - before).values(), default=0) / seconds:.0%} in {group}"
+                      for group, (programs, before) in waits.items())
+            self.log(f"{name} took {seconds:.0f} s, of which a thread waited for a core for up to {' and '.join(shares)}")
+            for replica in self.working_replicas():
+                with suppress(OSError):
+                    replica.scrape()
+                (replica.directory / f"log-metrics-{name}").write_text(json.dumps(replica.series, indent=1))
+            for series, count in (self.counters() - counters).items():
+                if series.startswith(("refusals_total", "handshakes_")):
+                    self.log(f"{name}: {series} {count:,.0f}")
+            # A leader also logs a lapse of its lease, which fails appends without an election.
+            for replica in self.server.programs:
+                for line in self.new_lines(replica, replica.directory / "log"):
+                    if re.search("this replica (became|is no longer) the leader", line):
+                        self.log(f"{name}: {replica.directory.name}: {line}")
+            self.log_appends(name)
+
+    def new_lines(self, program, log):
+        """Returns the complete lines that the program has logged since the last call."""
+        start = self.log_offsets.get(program.process, 0)
+        with log.open("rb") as file:
+            file.seek(start)
+            lines, newline, _ = file.read().rpartition(b"\n")
+        self.log_offsets[program.process] = start + len(lines + newline)
+        return lines.decode(errors="replace").splitlines()
+
+    def log_appends(self, phase):
+        """Prints the failed and the slow appends that have ended in a phase, by error and slowest first."""
+        by_error = {}
+        for node in self.nodes:
+            for line in self.new_lines(node, self.directory / f"log-node-{node.number}"):
+                if '"timer_delay_seconds"' in line:
+                    append = json.loads(line) | {"node": node.number}
+                    outcome = f"failed with {append['error']}" if "error" in append else "were slow"
+                    by_error.setdefault(re.sub(r"127\.0\.0\.1:\d+", "REPLICA", outcome), []).append(append)
+        for outcome, appends in by_error.items():
+            self.log(f"{phase}: {len(appends):,} appends {outcome}")
+            for it in sorted(appends, key=lambda it: -it["seconds"])[:EXAMPLES_MAX]:
+                self.log(f"    Pod {it['pod']} of node {it['node']} at {it['timestamp']}, after {it['seconds']:.1f} s; "
+                         f"its timer was up to {it['timer_delay_seconds']:.1f} s late")
+
+    def keep_logs(self):
+        if self.tools.logs:
+            self.tools.logs.mkdir(parents=True, exist_ok=True)
+        kept = Path(tempfile.mkdtemp(prefix="pyramid-pods-", dir=self.tools.logs))
+        self.log(f"the logs are in {kept}")
+        for log in (*self.directory.glob("log*"), *self.directory.glob("replica-*/log*")):
+            shutil.copy(log, kept / "-".join(log.relative_to(self.directory).parts))
 
     def start_pods(self):
         for wave in range(WAVES):
@@ -278,9 +356,6 @@ class ManyPods(System):
         self.record(PEAK, max(it.cgroup.peak_bytes() for it in replicas) / MIB)
         self.record(OOM_KILLS, sum(it.cgroup.oom_kills() for it in replicas))
         series = self.counters() - setup_counters
-        for name, count in series.items():
-            if name.startswith(("refusals_total", "handshakes_")):
-                self.log(f"{name} {count:,.0f}")
         self.record(REFUSED, sum(count for name, count in series.items()
                                  if name.startswith("refusals_total") and not REDIRECTS.search(name)))
 
@@ -289,22 +364,26 @@ class ManyPods(System):
         leader = self.leader()
         term, empty_bytes, setup_counters = leader.series["term"], leader.resident_bytes(), self.counters()
         try:
-            self.start_pods()
-            self.measure_idle(empty_bytes)
-            self.send("load", APPEND_PERIOD_SECONDS)
-            self.roll_out()
-            self.record(FAILED, self.failed_appends())
-            self.record(ELECTIONS, self.leader().series["term"] - term)
-            self.fail_over(KILLED, signal.SIGKILL)
-            self.restart_failed_replica()
-            self.fail_over(SILENT, signal.SIGSTOP)
-        except RuntimeError:
-            for replica in self.working_replicas():
-                with suppress(OSError):
-                    replica.scrape()
-            raise
+            with self.phase("start"):
+                self.start_pods()
+            with self.phase("idle"):
+                self.measure_idle(empty_bytes)
+            with self.phase("rollout"):
+                self.send("load", APPEND_PERIOD_SECONDS)
+                self.roll_out()
+                self.record(FAILED, self.failed_appends())
+                self.record(ELECTIONS, self.leader().series["term"] - term)
+            with self.phase("kill"):
+                self.fail_over(KILLED, signal.SIGKILL)
+            with self.phase("restart"):
+                self.restart_failed_replica()
+            with self.phase("silence"):
+                self.fail_over(SILENT, signal.SIGSTOP)
+                self.record(INTERRUPTED, self.failed_appends() - self.figures[FAILED])
         finally:
             self.record_totals(setup_counters)
+            if self.tools.logs or self.figures.keys() != UNITS.keys() or any(map(self.figures.get, ERRORS)):
+                self.keep_logs()
         return self.figures
 
 
@@ -313,20 +392,14 @@ def main():
     parser.add_argument("programs", type=Path, help="the directory with `pyramid`, `pyramid-writer` and `pyramid-pods`")
     parser.add_argument("--pods", type=int, default=ManyPods.pods, help="the number of Pods, without the surge")
     parser.add_argument("--memory-mib", type=int, default=ManyPods.memory_mib, help="the memory limit of each replica")
-    parser.add_argument("--logs", type=Path, metavar="DIR", help="keep the logs of all processes in this directory")
+    parser.add_argument("--logs", type=Path, metavar="DIR", help="keep the logs below this directory, even if nothing fails")
     arguments = parser.parse_args()
     # Without the cleanup, a stopped replica and its cgroup would stay forever.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    system = ManyPods(Tools(arguments.programs.resolve() / "pyramid"))
+    system = ManyPods(Tools(arguments.programs.resolve() / "pyramid", logs=arguments.logs))
     system.pods, system.memory_mib = arguments.pods, arguments.memory_mib
     with system:
-        try:
-            figures = system.measure()
-        finally:
-            if arguments.logs:
-                arguments.logs.mkdir(parents=True, exist_ok=True)
-                for log in (*system.directory.glob("log*"), *system.directory.glob("replica-*/log*")):
-                    shutil.copy(log, arguments.logs / "-".join(log.relative_to(system.directory).parts))
+        figures = system.measure()
     print(json.dumps({name: round(figures[name], 3) for name in UNITS}, indent=1))
     if missed := [name for name, goal in GOALS.items() if figures[name] > goal]:
         sys.exit(f"these goals were missed: {'; '.join(missed)}")

@@ -191,6 +191,7 @@ def parse_arguments():
                         help="an interpreter with the packages of the recipes; by default this one")
     parser.add_argument("--baseline", type=path, metavar="DIR", help="also measure the programs in this directory")
     parser.add_argument("--json", type=Path, metavar="FILE", help="save the results in this file")
+    parser.add_argument("--logs", type=path, metavar="DIR", help="keep the logs of the row `pods` there, even if nothing fails")
     parser.add_argument("--commit", default=checkout_commit(), help="the commit of the programs; by default that of this checkout")
     parser.add_argument("--profile", default="unknown", help="the build profile of the programs")
     parser.add_argument("--seconds", type=float,
@@ -210,7 +211,7 @@ def main():
     rows = [row for row in ROWS.values() if any(row in it for it in arguments.rows)]
     with tempfile.TemporaryDirectory() as scratch:
         tools = Tools(arguments.programs / "pyramid", scratch, arguments.load, arguments.slow_sync, arguments.kafka,
-                      arguments.nats, arguments.python)
+                      arguments.nats, arguments.python, arguments.logs)
         baseline = arguments.baseline and replace(tools, pyramid=arguments.baseline / "pyramid")
         results, compared = open_results(arguments, tools), [row for row in rows if row in COMPARISON]
         recorder = Recorder(results, arguments)

@@ -41,6 +41,7 @@ class Tools:
     kafka: Path | None = None
     nats: Path | None = None
     python: Path | None = None
+    logs: Path | None = None
 
 
 class Program:

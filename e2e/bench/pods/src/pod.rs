@@ -6,6 +6,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpSocket;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
@@ -29,6 +30,12 @@ const VALUE_BYTES: usize = 100;
 
 /// The time after which the application repeats a failed append.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// An append that succeeds after this long is logged, to show how close it came to its timeout.
+const SLOW_APPEND: Duration = Duration::from_secs(5);
+
+/// The interval of the timer that runs while an append waits.
+const TIMER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What the Pods of a process have in common.
 pub(crate) struct Template {
@@ -150,12 +157,39 @@ impl Pod {
     pub(crate) async fn append(&self, stream: &str, keys: Range<u16>, marker: u16) {
         let record = |key| format!(r#"{{"key":"{key}","value":"{marker:VALUE_BYTES$}"}}"#);
         let body = keys.map(record).collect::<Vec<_>>().join("\n");
-        while let Err(error) = self.post(stream, &body).await {
-            tracing::warn!(stream, "append failed, retrying: {error:#}");
+        while !self.try_append(stream, &body).await {
             self.template.failed_appends.fetch_add(1, Ordering::Relaxed);
             sleep(RETRY_DELAY).await;
         }
         self.has_appended.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the append has succeeded. A failed or slow one is logged with the longest
+    /// delay of a timer, which is how long the Pod's tasks had to wait for their thread.
+    async fn try_append(&self, stream: &str, body: &str) -> bool {
+        let started_at = Instant::now();
+        let mut response = pin!(self.post(stream, body));
+        let mut timer_delay = Duration::ZERO;
+        let result = loop {
+            let due_at = Instant::now() + TIMER_INTERVAL;
+            let waited = timeout_at(due_at, &mut response).await;
+            timer_delay = timer_delay.max(due_at.elapsed());
+            if let Ok(result) = waited {
+                break result;
+            }
+        };
+        let error = result.err().map(|error| format!("{error:#}"));
+        if error.is_some() || started_at.elapsed() >= SLOW_APPEND {
+            tracing::warn!(
+                pod = self.number,
+                stream,
+                seconds = started_at.elapsed().as_secs_f64(),
+                timer_delay_seconds = timer_delay.as_secs_f64(),
+                error = error.as_deref(),
+                "append failed or was slow"
+            );
+        }
+        error.is_none()
     }
 
     async fn post(&self, stream: &str, body: &str) -> anyhow::Result<()> {
@@ -169,7 +203,8 @@ impl Pod {
         connection.write_all(request.as_bytes()).await?;
         let mut response = String::new();
         connection.read_to_string(&mut response).await?;
-        ensure!(response.starts_with("HTTP/1.1 200"), "{response:?}");
+        let (head, problem) = response.split_once("\r\n\r\n").context("no response")?;
+        ensure!(head.starts_with("HTTP/1.1 200"), "{problem}");
         Ok(())
     }
 }
