@@ -21,7 +21,7 @@ from pathlib import Path
 
 from comparison import BY_PROCESS, SECONDS, PyramidWithPushers
 from peers import Kafka, Nats, SyncedNats
-from rows import BASELINE, COMPARISON, GROUPS, OURS, ROWS
+from rows import BASELINE, COMPARISON, GROUPS, OURS, ROWS, RUNS
 from summary import describe_machine, goals
 from systems import Tools
 from table import COLUMNS, markdown, table
@@ -72,18 +72,24 @@ class Recorder:
                     self.save(row, column, self.results["rows"].get(row.name, {}).get(column, {"failed": True}))
 
     def run(self, row, column, subject):
+        """A row with a range has no result if any of its runs fails."""
+        count = self.arguments.runs if row.has_range and not self.arguments.quick else 1
+        first, *others = runs = [self.run_once(row, column, subject) for _ in range(count)]
+        self.save(row, column, {name: max(it[name] for it in runs) for name in first} | ({RUNS: runs} if others else {}))
+
+    def run_once(self, row, column, subject):
         if not self.arguments.quick:
             # Otherwise the kernel would write the dirty pages of the previous row during this one.
             os.sync()
         stolen, start = stolen_seconds(), time.monotonic()
         figures = row.measure(subject)
         steal, by_process = (stolen_seconds() - stolen) / (time.monotonic() - start), figures.pop(BY_PROCESS, None)
-        self.save(row, column, {name: round(value, 3) for name, value in (figures | {"steal": steal}).items()})
         self.log(f"{row.name} ({column}): " + "; ".join(f"{it} {row.format(it, figures[it])}" for it in row.units if it in figures))
         if by_process:
             self.log("    µs per record: " + ", ".join(f"{name} {value:,.1f}" for name, value in by_process.items()))
         if steal > STEAL_MAX:
             self.log(f"    warning: {steal:.1%} steal time")
+        return {name: round(value, 3) for name, value in (figures | {"steal": steal}).items()}
 
     def run_alone(self, row, column, tools):
         if column in self.arguments.columns:
@@ -196,6 +202,7 @@ def parse_arguments():
     parser.add_argument("--profile", default="unknown", help="the build profile of the programs")
     parser.add_argument("--seconds", type=float,
                         help=f"the duration of a load of the comparison, which also scales its warm-up; by default {SECONDS}")
+    parser.add_argument("--runs", type=int, default=3, help="how often the row `pods` runs; by default 3")
     parser.add_argument("--quick", action="store_true", help=f"for tuning: no warm-up, and loads of {QUICK_SECONDS} s")
     parser.add_argument("--columns", type=columns, default=list(COLUMNS), help=f"some of {','.join(COLUMNS)}")
     parser.add_argument("rows", type=rows, nargs="*", metavar="ROW", default=list(GROUPS.values()),

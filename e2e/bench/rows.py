@@ -19,6 +19,8 @@ from systems import Pyramid, PyramidReplicated, pyramid_with
 
 # The columns of the rows that measure Pyramid alone.
 OURS, BASELINE = "pyramid", "baseline"
+# The figures of a row with a range are the highest of its runs, and this key has those of each run.
+RUNS = "runs"
 
 RECORD_BYTES = 1024
 # The duration of a load that measures latency, and of one that measures a rate.
@@ -52,6 +54,8 @@ class Row:
     has_baseline: bool = True
     # The number of streams in a row of the comparison.
     streams: int = 1
+    # Whether the row runs several times, because its figures vary. Lower ones must be better.
+    has_range: bool = False
 
     def is_rate(self, name):
         """Returns whether a higher figure is better."""
@@ -67,6 +71,12 @@ class Row:
         unit = self.units[name]
         digits = 0 if value >= 100 or name in (*COUNTS, LINGER, ATOMIC_RECORDS) else 1 if value >= 10 else 2
         return f"{value:,.{digits}f}{'' if unit in ('/s', '') else ' '}{unit}"
+
+    def format_range(self, name, figures):
+        """Returns one of the figures of a column, as a range if its runs differ."""
+        highest = self.format(name, figures.get(name))
+        lowest = self.format(name, min(it.get(name) for it in figures.get(RUNS, [figures])))
+        return highest if lowest == highest else f"{lowest.split()[0]} to {highest}"
 
 
 def append(system, *flags, producers=1, records=1, in_flight=1, **shape):
@@ -223,7 +233,7 @@ GROUPS = {
     ],
     "pods": [
         Row("pods", f"{ManyPods.pods:,} Pods on three replicas of {ManyPods.memory_mib // 1024} GiB",
-            on(ManyPods, ManyPods.measure), POD_UNITS, has_baseline=False),
+            on(ManyPods, ManyPods.measure), POD_UNITS, has_baseline=False, has_range=True),
     ],
 }
 ROWS = {row.name: row for rows in GROUPS.values() for row in rows}

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import plot
 from comparison import DELIVERED, MEMORY, RATE, SERVER_CPU
-from rows import BASELINE, GROUPS, OURS, ROWS, values_of
+from rows import BASELINE, GROUPS, OURS, ROWS, RUNS, values_of
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "e2e/bench/results.json"
@@ -42,11 +42,12 @@ def table(results, rows, columns):
         cells = results["rows"][row.name]
         missing = {it: "failed" if it in cells else "not run" for it in columns if it not in cells or "failed" in cells[it]}
         first, *others = row.units
-        values = values_of(results, row, first)
-        lines.append([row.title, first, *(missing.get(it) or row.format(first, values.get(it)) for it in columns)])
+        runs = len(cells.get(OURS, {}).get(RUNS, ()))
+        title = f"{row.title}, in {runs} runs" if runs else row.title
+        lines.append([title, first, *(missing.get(it) or row.format_range(first, cells[it]) for it in columns)])
         for name in others:
-            if values := values_of(results, row, name):
-                lines.append(["", name, *(row.format(name, values.get(it)) for it in columns)])
+            if values_of(results, row, name):
+                lines.append(["", name, *(row.format_range(name, cells.get(it, {})) for it in columns)])
     return markdown(["Workload", "Figure", *map(COLUMNS.get, columns)], lines)
 
 
