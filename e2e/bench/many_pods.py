@@ -255,7 +255,7 @@ class ManyPods(System):
             # A leader also logs a lapse of its lease, which fails appends without an election.
             for replica in self.server.programs:
                 for line in self.new_lines(replica, replica.directory / "log"):
-                    if re.search("this replica (became|is no longer) the leader", line):
+                    if re.search("(became|is no longer|lost contact with) the leader", line):
                         self.log(f"{name}: {replica.directory.name}: {line}")
             self.log_appends(name)
 
