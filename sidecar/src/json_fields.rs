@@ -2,11 +2,28 @@
 
 use std::fmt;
 
+use pyramid_protocol::json::JsonRecord;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 /// The number of attributes or headers above which they are not even parsed.
 pub(crate) const FIELDS_MAX: usize = 1_000;
+/// The size up to which a valid record cannot exceed [`FIELDS_MAX`], because each of its headers takes
+/// more than ten bytes.
+const UNCOUNTED_BYTES_MAX: usize = 10 * FIELDS_MAX;
+
+/// Parses a record that passes [`check_field_count`]. A short, valid one is only scanned once.
+pub(crate) fn parse_record(json: &[u8]) -> Result<JsonRecord, String> {
+    // Serde would also accept an array of the fields.
+    if json.len() <= UNCOUNTED_BYTES_MAX
+        && json.starts_with(b"{")
+        && let Ok(record) = serde_json::from_slice(json)
+    {
+        return Ok(record);
+    }
+    check_field_count(json)?;
+    serde_json::from_slice(json).map_err(|error| error.to_string())
+}
 
 /// Refuses an object with far more attributes or headers than a record can have, before they take
 /// twenty times the memory of their text.
@@ -38,5 +55,30 @@ pub(crate) fn check_field_count(json: &[u8]) -> Result<(), String> {
         _ => Err(format!(
             "it has more than {FIELDS_MAX} attributes or headers"
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_of_any_size_has_its_fields_limited() {
+        let record = |header: &str, count| {
+            let headers = vec![header; count].join(",");
+            parse_record(format!(r#"{{"headers":[{headers}]}}"#).as_bytes()).map(drop)
+        };
+        let too_many = Err("it has more than 1000 attributes or headers".to_owned());
+        let shortest = r#"["","",""]"#;
+        assert_eq!(record(shortest, 1), Ok(()));
+        assert_eq!(record(shortest, FIELDS_MAX), Ok(()));
+        assert_eq!(record(shortest, FIELDS_MAX + 1), too_many);
+        assert_eq!(record("1", FIELDS_MAX + 1), too_many);
+    }
+
+    #[test]
+    fn record_must_be_an_object() {
+        let error = parse_record(br#"[null,null,null,null,null,"v",null]"#).unwrap_err();
+        assert!(error.contains("expected an object"), "{error}");
     }
 }

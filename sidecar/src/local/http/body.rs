@@ -5,7 +5,6 @@ use std::fmt;
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use bytes::{Buf as _, Bytes};
-use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Records, records};
@@ -16,7 +15,7 @@ use super::problem::Problem;
 use super::{cursor, key};
 use crate::cloudevents::{self, parse_structured};
 use crate::event_attributes::{EVENT_TYPE_PREFIX, media_type};
-use crate::json_fields::check_field_count;
+use crate::json_fields::parse_record;
 
 /// The request headers of W3C Trace Context, which are kept with each record.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
@@ -113,10 +112,9 @@ impl LineFormat {
                     ..pb::Record::default()
                 })
             }
-            Self::Record => {
-                check_field_count(line)?;
-                JsonRecord::parse(line).map_err(|error| error.to_string())
-            }
+            Self::Record => parse_record(line)?
+                .into_record()
+                .map_err(|error| error.to_string()),
         }
     }
 }
@@ -363,7 +361,7 @@ mod tests {
     use pyramid_protocol::limits::{KEY_BYTES_MAX, RECORD_BYTES_MAX};
 
     use super::*;
-    use crate::json_fields::FIELDS_MAX;
+    use crate::json_fields::{FIELDS_MAX, check_field_count};
 
     const LINES: (&str, &str) = ("content-type", "application/x-ndjson");
     const EVENT: (&str, &str) = (

@@ -13,7 +13,7 @@ use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use pyramid_protocol::json::{JsonRecord, VERSION_HEADER};
+use pyramid_protocol::json::VERSION_HEADER;
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
@@ -30,7 +30,7 @@ use super::{
     HttpApi, PathResult, append_options, apply_encoding, cursor_json, receive_body, with_records,
 };
 use crate::application::cursor_request::refuse_relayed_probe;
-use crate::json_fields::check_field_count;
+use crate::json_fields::{check_field_count, parse_record};
 use crate::local::strip_redirect;
 use crate::local::upload::Upload;
 
@@ -243,8 +243,7 @@ impl Outputs {
     }
 
     fn add(&mut self, json: &str) -> Result<(), String> {
-        check_field_count(json.as_bytes())?;
-        let output: JsonRecord = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        let output = parse_record(json.as_bytes())?;
         let next = output.next().map(|token| token.0);
         self.is_ordered &= next.is_some_and(|next| self.may_follow(next));
         if !self.exceeds_append() {
