@@ -1,6 +1,7 @@
 //! Turns the body of an append into records. This module performs no I/O.
 
-use std::fmt;
+use std::io::BufRead as _;
+use std::{fmt, iter};
 
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
@@ -154,7 +155,7 @@ impl LineSplitter {
         let mut bytes = Vec::new();
         let mut count = 0;
         while count < APPEND_RECORDS_MAX {
-            let Some(raw_line) = piece.split_inclusive(|byte| *byte == b'\n').next() else {
+            let Some(raw_line) = raw_lines(piece).next() else {
                 break;
             };
             let line_len = raw_line.len();
@@ -289,11 +290,20 @@ fn shared_headers(headers: &HeaderMap) -> Vec<pb::Header> {
     shared
 }
 
+/// Returns all lines, with their line feeds. `split_inclusive` would compare one byte at a time.
+fn raw_lines(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+    iter::from_fn(move || {
+        let start = rest;
+        let len = rest.skip_until(b'\n').ok().filter(|len| *len > 0)?;
+        start.get(..len)
+    })
+}
+
 /// Returns the lines that are not blank, with their numbers.
 fn lines(body: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    let lines = body
-        .split(|byte| *byte == b'\n')
+    let lines = raw_lines(body)
+        .map(|it| it.strip_suffix(b"\n").unwrap_or(it))
         .map(|it| it.strip_suffix(b"\r").unwrap_or(it));
     (1..)
         .zip(lines)
@@ -567,7 +577,7 @@ mod tests {
             let headers = HeaderMap::from_iter([(CONTENT_TYPE, LINES.1.parse().unwrap())]);
             let mut splitter = LineSplitter::new(&headers).unwrap();
             let mut piece = Bytes::from(body);
-            std::iter::from_fn(|| splitter.take(&mut piece, bytes_max).unwrap())
+            iter::from_fn(|| splitter.take(&mut piece, bytes_max).unwrap())
                 .map(|records| records.count())
                 .collect::<Vec<_>>()
         };
