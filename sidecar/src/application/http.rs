@@ -118,9 +118,10 @@ fn close_string(json: &mut Vec<u8>, start: usize) {
 
 pub(super) fn encode(request: &pb::PushRequest) -> Result<Bytes, Error> {
     let push = JsonPush::try_from(request).map_err(|_| Error::Corrupt)?;
-    serde_json::to_vec(&push)
-        .map(Bytes::from)
-        .map_err(|_| Error::Corrupt)
+    // This leaves room for Base64 or for escapes, so that a large body is rarely moved as it grows.
+    let mut body = Vec::with_capacity(prost::Message::encoded_len(request) * 3 / 2);
+    serde_json::to_writer(&mut body, &push).map_err(|_| Error::Corrupt)?;
+    Ok(body.into())
 }
 
 impl HttpClient {
