@@ -21,7 +21,7 @@ use pyramid_runtime::Reservation;
 use pyramid_runtime::net::AcceptedConnection;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::http::header_bytes;
 use super::limits::{Limits, STALL_TIMEOUT};
@@ -39,15 +39,24 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 #[derive(Clone)]
 pub(super) struct Activity {
     limits: Arc<Limits>,
-    requests: watch::Sender<usize>,
+    requests: watch::Sender<Requests>,
+}
+
+struct Requests {
+    count: usize,
+    /// When the last request ended, or else when the connection was opened.
+    ended_at: Instant,
 }
 
 /// Keeps a connection busy until it is dropped.
-pub(super) struct BusyGuard(watch::Sender<usize>);
+pub(super) struct BusyGuard(watch::Sender<Requests>);
 
 impl Drop for BusyGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|requests| *requests -= 1);
+        self.0.send_modify(|requests| {
+            requests.count -= 1;
+            requests.ended_at = Instant::now();
+        });
     }
 }
 
@@ -76,7 +85,10 @@ impl Activity {
     pub(super) fn new(limits: Arc<Limits>) -> Self {
         Self {
             limits,
-            requests: watch::Sender::new(0),
+            requests: watch::Sender::new(Requests {
+                count: 0,
+                ended_at: Instant::now(),
+            }),
         }
     }
 
@@ -124,11 +136,14 @@ impl Activity {
     pub(super) async fn evicted(&self, reservation: &mut Reservation) {
         let mut requests = self.requests.subscribe();
         loop {
-            drop(requests.wait_for(|requests| *requests == 0).await);
+            drop(requests.wait_for(|requests| requests.count == 0).await);
+            let ended_at = requests.borrow().ended_at;
+            // Requests do not interrupt this sleep, or each would wake the connection's task twice.
+            sleep_until(ended_at + STALL_TIMEOUT).await;
             tokio::select! {
                 biased;
                 _changed = requests.changed() => {}
-                () = reservation.reclaimed_after(STALL_TIMEOUT) => return,
+                () = reservation.reclaimed_after(Duration::ZERO) => return,
             }
         }
     }
@@ -140,7 +155,7 @@ impl Activity {
             drop(
                 self.requests
                     .subscribe()
-                    .wait_for(|requests| *requests == 0)
+                    .wait_for(|requests| requests.count == 0)
                     .await,
             );
             sleep(STALL_TIMEOUT).await;
@@ -148,11 +163,11 @@ impl Activity {
     }
 
     fn is_busy(&self) -> bool {
-        *self.requests.borrow() > 0
+        self.requests.borrow().count > 0
     }
 
     fn busy(&self) -> BusyGuard {
-        self.requests.send_modify(|requests| *requests += 1);
+        self.requests.send_modify(|requests| requests.count += 1);
         BusyGuard(self.requests.clone())
     }
 }
@@ -254,5 +269,44 @@ impl AsyncWrite for HeadTimeout {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::pin::pin;
+
+    use pyramid_runtime::Budget;
+    use tokio::task::JoinSet;
+
+    use super::*;
+    use crate::memory::{DEFAULT_MEMORY_BYTES, MemoryShares};
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_delay_the_eviction_without_waking_it() {
+        let limits = Limits::new(MemoryShares::of(DEFAULT_MEMORY_BYTES));
+        let activity = Activity::new(Arc::new(limits));
+        let mut reservation = Budget::new(1).try_overdraw(2, 1).unwrap();
+        let connection = activity.clone();
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let mut evicted = pin!(connection.evicted(&mut reservation));
+            let mut polls = 0;
+            poll_fn(|cx| {
+                polls += 1;
+                evicted.as_mut().poll(cx)
+            })
+            .await;
+            polls
+        });
+        for _ in 0..50 {
+            sleep(STALL_TIMEOUT / 100).await;
+            drop(activity.busy());
+        }
+        let idle_since = Instant::now();
+        let polls: u32 = task.join_next().await.unwrap().unwrap();
+        assert!(polls < 10, "{polls}");
+        assert_eq!(idle_since.elapsed(), STALL_TIMEOUT);
     }
 }
