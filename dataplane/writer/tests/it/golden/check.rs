@@ -13,6 +13,7 @@ use pyramid_storage::chunk::StartPosition;
 use pyramid_storage::{ChunkReader, Fetcher, MemoryStore};
 
 use super::expected::{Cursor, Erasure, Expected, Stream};
+use super::record::LOCAL_IDENTITY;
 use crate::harness::{Writer, read};
 use crate::read::expect_refusal;
 
@@ -166,8 +167,15 @@ async fn assert_erasures(name: &str, stream: &Stream, writer: &mut Writer) {
         id: it.id,
         next_offset: it.end.unwrap().offset,
         reason: it.reason.clone(),
+        bucket_keeps_versions: it.bucket_keeps_versions,
     });
     assert_eq!(found.collect::<Vec<_>>(), stream.erasures, "{name}");
+    for receipt in &receipts {
+        assert_eq!(receipt.requester, LOCAL_IDENTITY, "{name}");
+    }
+    for (receipt, count) in receipts.iter().zip(&stream.erased_counts) {
+        assert_eq!(receipt.erased_records, Some(*count), "{name}");
+    }
     for receipt in &receipts[..stream.completed_erasures] {
         assert!(receipt.completed_time_ms.is_some(), "{name}: {receipt:?}");
     }

@@ -51,6 +51,8 @@ pub(super) struct Stream {
     pub(super) erasures: Vec<Erasure>,
     /// The number of erasures that were complete. The others may complete at any time.
     pub(super) completed_erasures: usize,
+    /// The number of records that each of the first erasures has erased.
+    pub(super) erased_counts: Vec<u64>,
     /// The records that are neither trimmed nor lost.
     pub(super) records: Vec<Record>,
 }
@@ -61,6 +63,7 @@ pub(super) struct Erasure {
     pub(super) id: u64,
     pub(super) next_offset: u64,
     pub(super) reason: String,
+    pub(super) bucket_keeps_versions: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -109,6 +112,7 @@ pub(super) struct Subscription {
     pub(super) retry_token: String,
     /// The parking stream, and how many records may be parked in a row.
     pub(super) parking: Option<(String, u32)>,
+    pub(super) park_after_ms: u32,
     pub(super) shards: u32,
     /// The position that a pusher has reported for each shard of the first stream.
     pub(super) positions: BTreeMap<u32, Position>,
@@ -123,6 +127,7 @@ pub(super) struct Skip {
     pub(super) resume_at: Option<Position>,
     pub(super) to_offset: u64,
     pub(super) key: String,
+    pub(super) park: bool,
     pub(super) reason: String,
 }
 
@@ -260,7 +265,7 @@ impl Subscription {
             parking: parking.map(|(stream, max_in_a_row)| pb::Parking {
                 stream,
                 max_in_a_row,
-                after_ms: 0,
+                after_ms: self.park_after_ms,
             }),
             shards: self.shards,
             at_least_once: self.at_least_once,
@@ -278,7 +283,7 @@ impl Skip {
             resume_at: self.resume_at.map(Position::message),
             reason: self.reason.clone(),
             to_offset: self.to_offset,
-            park: false,
+            park: self.park,
             key: self.key.clone().into(),
         }
     }

@@ -201,7 +201,9 @@ async fn single() -> GoldenWriter {
     Box::pin(subscribe(&mut expected, &mut writer, &member)).await;
     Box::pin(acknowledge(&mut expected, &mut writer)).await;
     Box::pin(remove_records(&mut expected, &mut writer, &member)).await;
+    machine.store.report_versions();
     Box::pin(erase_records(&mut expected, &mut writer, &member)).await;
+    machine.store.clear_faults();
     Box::pin(drop_erasure_rules(&mut expected, &mut writer, &member)).await;
     Box::pin(compact_and_rotate(
         &mut expected,
@@ -323,6 +325,7 @@ async fn subscribe(expected: &mut Expected, writer: &mut Writer, member: &Member
             Skip {
                 to_offset: 5,
                 key: "customer-4".into(),
+                park: true,
                 ..skip(3)
             },
             Skip {
@@ -379,6 +382,8 @@ async fn acknowledge(expected: &mut Expected, writer: &mut Writer) {
         streams: vec!["orders".into()],
         exclusive: true,
         at_least_once: true,
+        parking: Some(("parked".into(), 3)),
+        park_after_ms: 300_000,
         shards: 2,
         positions: BTreeMap::from([(0, from), (1, from)]),
         ..Subscription::default()
@@ -453,7 +458,8 @@ async fn remove_records(expected: &mut Expected, writer: &mut Writer, member: &M
     expected.create_and_delete(writer, "deleted").await;
 }
 
-/// Leaves a complete erasure, its rewritten chunk, and a later record with the erased key.
+/// Leaves a complete erasure, its rewritten chunk, and a later record with the erased key. The bucket
+/// must report that it keeps versions.
 async fn erase_records(expected: &mut Expected, writer: &mut Writer, member: &Member) {
     expected.declare(writer, "erased", |_| {}).await;
     expected.append(writer, "erased", 10).await;
@@ -463,7 +469,10 @@ async fn erase_records(expected: &mut Expected, writer: &mut Writer, member: &Me
         !stream(state, "erased").is_erasing()
     })
     .await;
-    expected.stream("erased").completed_erasures = 1;
+    let erased = expected.stream("erased");
+    erased.completed_erasures = 1;
+    erased.erased_counts = vec![2];
+    erased.erasures[0].bucket_keeps_versions = true;
     expected.ship(writer, "erased", 1).await;
 }
 

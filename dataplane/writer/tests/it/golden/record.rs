@@ -13,7 +13,7 @@ use crate::compression::compressed;
 use crate::harness::{Writer, append};
 
 /// The identity of a caller without a certificate.
-const LOCAL_IDENTITY: &str = "local";
+pub(super) const LOCAL_IDENTITY: &str = "local";
 
 /// A value with this many dots is large enough for the Writer to keep its frame.
 const COMPRESSED_DOTS: usize = 10_000;
@@ -334,6 +334,7 @@ impl Expected {
             id,
             next_offset,
             reason,
+            bucket_keeps_versions: false,
         });
         for record in &mut self.stream(name).records {
             if record.key == key || record.offset == offset {
