@@ -20,7 +20,7 @@ use pyramid_writer::config::Config;
 use pyramid_writer::recover::{Options, Recovery, VerifyOptions};
 use pyramid_writer::task::Task::{self, Archiver, Shipper};
 
-use self::check::{assert_continues, assert_records, assert_serves};
+use self::check::{assert_continues, assert_exports, assert_records, assert_serves};
 use self::files::{BUCKET, FENCED, GoldenWriter, NEXT, PRUNED, REPLICAS};
 use crate::machine::Machine;
 use crate::recover::{FROM_CHUNKS, TAKE_OVER, lose_snapshots_if, open, recover};
@@ -154,6 +154,17 @@ async fn bucket_is_verified_and_recovered() {
             .unwrap();
         assert_eq!(verified.findings, []);
         Box::pin(assert_recovers(&golden, &machine)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_stream_is_exported_from_the_bucket() {
+    for golden in GoldenWriter::all() {
+        let machine = golden.machine();
+        for (name, mut stream) in golden.expected().streams {
+            stream.truncate(stream.next_offset - stream.unarchived_records);
+            Box::pin(assert_exports(&name, &stream, &machine)).await;
+        }
     }
 }
 

@@ -117,7 +117,7 @@ pub(crate) async fn open(
     .await
 }
 
-fn source(machine: &Machine, store: Arc<dyn ObjectStore>) -> RecoverySource {
+pub(crate) fn source(machine: &Machine, store: Arc<dyn ObjectStore>) -> RecoverySource {
     RecoverySource {
         store,
         names: names(),

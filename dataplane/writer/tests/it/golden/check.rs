@@ -1,4 +1,4 @@
-//! Compares what a running Writer serves with [`Expected`].
+//! Compares what a running Writer serves, and what a bucket exports, with [`Expected`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +11,15 @@ use pyramid_protocol::{Batch, Offset};
 use pyramid_runtime::Threads;
 use pyramid_storage::chunk::StartPosition;
 use pyramid_storage::{ChunkReader, Fetcher, MemoryStore};
+use pyramid_writer::recover::{Error, ExportTarget, Recovery};
+use tokio::sync::watch;
 
-use super::expected::{Cursor, Erasure, Expected, Stream};
+use super::expected::{Cursor, Erasure, Expected, Record, Stream};
 use super::record::LOCAL_IDENTITY;
 use crate::harness::{Writer, read};
+use crate::machine::Machine;
 use crate::read::expect_refusal;
+use crate::recover::{TAKE_OVER, source};
 
 /// Checks what the Writer serves, and again after each producer has resumed and each open stream has
 /// shipped a new record.
@@ -256,25 +260,56 @@ pub(super) async fn assert_records(
                 "{name}: the read has no location"
             );
             for batch in batches {
-                batch.verify().unwrap();
-                let records = batch.iter().map(Result::unwrap);
-                let records = records.map(|(at, record)| (at.get(), batch.append_time_ms, record));
+                let records = decode(&batch).into_iter();
                 found.extend(records.filter(|(offset, ..)| (from..end).contains(offset)));
             }
             from = end + 1;
         }
-        let offsets: Vec<_> = found.iter().map(|(offset, ..)| *offset).collect();
+        assert_same_records(name, found, &stream.records);
+    }
+}
+
+/// Checks the records of an export from the machine's bucket.
+pub(super) async fn assert_exports(name: &str, stream: &Stream, machine: &Machine) {
+    let bucket = source(machine, Arc::clone(&machine.store) as _);
+    let target = Some(ExportTarget {
+        name,
+        until_ms: None,
+    });
+    let opening = Recovery::open_stream(bucket, TAKE_OVER, target, watch::Sender::default());
+    let recovery = opening.await.expect(name);
+    let mut found = Vec::new();
+    let visit = |batch: &Batch| {
+        found.extend(decode(batch));
+        Ok::<_, Error>(())
+    };
+    Box::pin(recovery.export(name, visit)).await.expect(name);
+    assert_same_records(name, found, &stream.records);
+}
+
+/// A record after its offset and its time.
+type FoundRecord = (u64, u64, pb::Record);
+
+fn decode(batch: &Batch) -> Vec<FoundRecord> {
+    batch.verify().unwrap();
+    let records = batch.iter().map(Result::unwrap);
+    records
+        .map(|(at, record)| (at.get(), batch.append_time_ms, record))
+        .collect()
+}
+
+fn assert_same_records(name: &str, found: Vec<FoundRecord>, expected: &[Record]) {
+    let offsets: Vec<_> = found.iter().map(|(offset, ..)| *offset).collect();
+    assert_eq!(
+        offsets,
+        Vec::from_iter(expected.iter().map(|it| it.offset)),
+        "{name}"
+    );
+    for ((_, time_ms, record), expected) in found.into_iter().zip(expected) {
         assert_eq!(
-            offsets,
-            Vec::from_iter(stream.records.iter().map(|it| it.offset)),
-            "{name}"
+            (time_ms, record),
+            (expected.time_ms.unwrap_or(time_ms), expected.message())
         );
-        for ((_, time_ms, record), expected) in found.into_iter().zip(&stream.records) {
-            assert_eq!(
-                (time_ms, record),
-                (expected.time_ms.unwrap_or(time_ms), expected.message())
-            );
-        }
     }
 }
 
