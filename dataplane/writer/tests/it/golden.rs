@@ -20,7 +20,9 @@ use pyramid_writer::config::Config;
 use pyramid_writer::recover::{Options, Recovery, VerifyOptions};
 use pyramid_writer::task::Task::{self, Archiver, Shipper};
 
-use self::check::{assert_continues, assert_exports, assert_records, assert_serves};
+use self::check::{
+    assert_continues, assert_exports, assert_records, assert_salvages, assert_serves,
+};
 use self::files::{BUCKET, FENCED, GoldenWriter, NEXT, PRUNED, REPLICAS};
 use crate::machine::Machine;
 use crate::recover::{FROM_CHUNKS, TAKE_OVER, lose_snapshots_if, open, recover};
@@ -164,6 +166,9 @@ async fn every_stream_is_exported_from_the_bucket() {
         for (name, mut stream) in golden.expected().streams {
             stream.truncate(stream.next_offset - stream.unarchived_records);
             Box::pin(assert_exports(&name, &stream, &machine)).await;
+            if !stream.handed_in.is_empty() {
+                Box::pin(assert_salvages(&name, &stream.handed_in, &machine)).await;
+            }
         }
     }
 }

@@ -11,7 +11,7 @@ use pyramid_protocol::{Batch, Offset};
 use pyramid_runtime::Threads;
 use pyramid_storage::chunk::StartPosition;
 use pyramid_storage::{ChunkReader, Fetcher, MemoryStore};
-use pyramid_writer::recover::{Error, ExportTarget, Recovery};
+use pyramid_writer::recover::{Error, ExportTarget, Recovery, Salvage};
 use tokio::sync::watch;
 
 use super::expected::{Cursor, Erasure, Expected, Record, Stream};
@@ -285,6 +285,22 @@ pub(super) async fn assert_exports(name: &str, stream: &Stream, machine: &Machin
     };
     Box::pin(recovery.export(name, visit)).await.expect(name);
     assert_same_records(name, found, &stream.records);
+}
+
+/// Checks the records that a salvage of epoch 0 finds in the machine's bucket.
+pub(super) async fn assert_salvages(name: &str, handed_in: &[Record], machine: &Machine) {
+    let bucket = source(machine, Arc::clone(&machine.store) as _);
+    let from = Offset::new(handed_in[0].offset);
+    let opening = Salvage::open(bucket, name, 0, from, watch::Sender::default());
+    let salvage = opening.await.expect(name);
+    assert_eq!(salvage.uncommitted().start, from, "{name}");
+    let mut found = Vec::new();
+    let visit = |batch: &Batch| {
+        found.extend(decode(batch));
+        Ok::<_, Error>(())
+    };
+    Box::pin(salvage.export(false, visit)).await.expect(name);
+    assert_same_records(name, found, handed_in);
 }
 
 /// A record after its offset and its time.

@@ -55,6 +55,8 @@ pub(super) struct Stream {
     pub(super) erased_counts: Vec<u64>,
     /// The records that are neither trimmed nor lost.
     pub(super) records: Vec<Record>,
+    /// The records that a replica of epoch 0 has handed in, without knowing them to be committed.
+    pub(super) handed_in: Vec<Record>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Runs four small Writers on simulated machines, and saves what they have stored.
+//! Runs five small Writers on simulated machines, and saves what they have stored.
 //!
 //! | Writer | History |
 //! | --- | --- |
@@ -6,6 +6,7 @@
 //! | `recovered` | a recovery from the bucket, and an accepted loss; it is stopped at the end |
 //! | `replicated` | three replicas, a survivor and two new members; their power is cut at the end |
 //! | `rebuilt` | a recovery from chunks alone, and a repaired chunk; it is stopped at the end |
+//! | `replaced` | a recovery, a record that is handed in, and unfinished erasures; it is stopped at the end |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use pyramid_writer::member::{Member, MemberPhase};
 use pyramid_writer::recover::Options;
 use pyramid_writer::replica::wal_config;
 use pyramid_writer::task::Task::{
-    self, Archiver, Checkpointer, Cleaner, KeyRotation, Shipper, StoreMonitor,
+    self, Archiver, Checkpointer, Cleaner, Compactor, KeyRotation, Shipper, StoreMonitor,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -52,6 +53,9 @@ const KEYS: &str = "\
 /// A recovery window within which nothing is pruned.
 const LONG_WINDOW: Duration = Duration::from_secs(3_600);
 
+/// A recovery window with which an erasure's pass starts after a minute.
+const ERASURE_WINDOW: Duration = Duration::from_secs(600);
+
 /// A chunk age with which a change soon leads to a snapshot.
 const SHORT_CHUNK_AGE: Duration = Duration::from_secs(10);
 
@@ -74,6 +78,7 @@ fn write_golden_data() {
         spawn("recovered", recovered),
         spawn("replicated", replicated),
         spawn("rebuilt", rebuilt),
+        spawn("replaced", replaced),
     ];
     let results = threads.map(|(name, thread)| (name, thread.join()));
     let writers = results.map(|(name, result)| {
@@ -730,12 +735,11 @@ async fn lose_second_record(expected: &mut Expected, writer: &mut Writer, store:
     ledger.lost_offsets.push(1);
 }
 
-async fn replicated() -> GoldenWriter {
-    let tasks = &[StoreMonitor, KeyRotation, Shipper, Archiver, Checkpointer];
+/// Starts a new Writer with three replicas, of which the first one leads.
+async fn start_cluster(tasks: &'static [Task]) -> (Expected, Cluster) {
     let mut cluster = Cluster::new(tasks, &BINARY_SEGMENT_FLAGS);
-    let store = Arc::clone(&cluster.machines[0].store);
     let segment_bytes = cluster.configs[0].segment_bytes;
-    let mut expected = Expected {
+    let expected = Expected {
         segment_bytes,
         ..Expected::default()
     };
@@ -747,6 +751,13 @@ async fn replicated() -> GoldenWriter {
     cluster.bootstrap().await.unwrap();
     assert_eq!(cluster.leader().await, 0);
     raise_feature_level(&mut cluster[0]).await;
+    (expected, cluster)
+}
+
+async fn replicated() -> GoldenWriter {
+    let tasks = &[StoreMonitor, KeyRotation, Shipper, Archiver, Checkpointer];
+    let (mut expected, mut cluster) = Box::pin(start_cluster(tasks)).await;
+    let store = Arc::clone(&cluster.machines[0].store);
     expected.declare(&mut cluster[0], "events", |_| {}).await;
     expected.ship(&mut cluster[0], "events", 1).await;
     expected.produce(&mut cluster[0], "events", "sensor").await;
@@ -840,7 +851,13 @@ async fn rebuilt() -> GoldenWriter {
     raise_feature_level(&mut writer).await;
     expected.declare(&mut writer, "ledger", |_| {}).await;
     expected.ship(&mut writer, "ledger", 2).await;
+    repair_third_chunk(&mut writer, &machine).await;
+    expected.append(&mut writer, "ledger", 1).await;
+    Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
+}
 
+/// Loses the chunk at offset 2 of the only stream, and waits until it is rebuilt from the log.
+async fn repair_third_chunk(writer: &mut Writer, machine: &Machine) {
     let third_chunk = machine.store.objects().into_iter().find(|(key, _)| {
         names()
             .parse_chunk(key)
@@ -849,9 +866,90 @@ async fn rebuilt() -> GoldenWriter {
     let (key, bytes) = third_chunk.unwrap();
     machine.store.lose(&key);
     writer.values("ledger", 2).await;
-    wait_for_metric(&writer, "object_repairs_total", 1.0).await;
+    wait_for_metric(writer, "object_repairs_total", 1.0).await;
     // The earlier points of the recovery window refer to the original.
     machine.store.tamper(&key, bytes);
+}
+
+/// Stores an uncommitted archive object, an erasure whose count a repair has made unknown, a chunk
+/// that a later epoch has rewritten, and a running scan.
+async fn replaced() -> GoldenWriter {
+    let (mut expected, mut machine) = Box::pin(recover_and_hand_in()).await;
+    machine.tasks = &[Archiver, Shipper, Cleaner, Checkpointer];
+    let mut config = quiet_config(&machine);
+    config.chunks.chunk_age = SHORT_CHUNK_AGE;
+    let mut writer = machine.start_with(config, |_| {}).await;
+    expected.ship(&mut writer, "ledger", 2).await;
+    expected.erase(&mut writer, "ledger", "customer-0", 1).await;
+    repair_third_chunk(&mut writer, &machine).await;
+    // No erasure covers this chunk, so it always has a location.
+    expected.ship(&mut writer, "ledger", 1).await;
+    writer.stop().await;
+
+    Box::pin(stop_during_a_scan(&mut expected, &mut machine)).await;
+    let mut golden = GoldenWriter::new(&expected, KEYS, &machine.store);
+    golden.add_disk(REPLICAS[0], &machine.disk);
+    golden
+}
+
+/// Recovers a Writer whose leader then returns, and hands in a record that only it has.
+async fn recover_and_hand_in() -> (Expected, Machine) {
+    let tasks = &[StoreMonitor, KeyRotation, Archiver];
+    let (mut expected, mut cluster) = Box::pin(start_cluster(tasks)).await;
+    // With this size, no chunks are merged.
+    expected
+        .declare(&mut cluster[0], "ledger", |it| it.chunk_bytes = 1)
+        .await;
+    expected.append(&mut cluster[0], "ledger", 2).await;
+    archived(&cluster[0], &cluster.machines[0].store).await;
+
+    let mut session = cluster[0].session().await;
+    let mut uncommitted = expected.next_records("ledger", 1);
+    uncommitted[0].text = "handed in".to_owned();
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    session
+        .append(request("ledger", &uncommitted))
+        .await
+        .unwrap_err();
+    drop(session);
+    cluster.power_off(0).await;
+    expected.stream("ledger").handed_in = uncommitted;
+
+    let machine = replacement_machine(&cluster.machines[0]);
+    let epoch = Box::pin(recover(&machine, TAKE_OVER)).await;
+    cluster.start(0).await;
+    cluster.failure_of(0).await;
+    (expected.after_recovery(epoch), machine)
+}
+
+/// Leaves a scanned pass, and a second one that waits for a chunk, because no shipper runs.
+async fn stop_during_a_scan(expected: &mut Expected, machine: &mut Machine) {
+    machine.tasks = &[Archiver, Compactor, Checkpointer];
+    let mut config = quiet_config(machine);
+    config.chunks.recovery_window = ERASURE_WINDOW;
+    let (phase, phases) = watch::channel(MemberPhase::Empty);
+    let mut writer = machine.start_with(config, |it| it.phase = phase).await;
+    wait_until("serving", async || {
+        matches!(*phases.borrow(), MemberPhase::Serving(_))
+    })
+    .await;
+    let MemberPhase::Serving(member) = phases.borrow().clone() else {
+        panic!("not serving")
+    };
+    wait_for_state(&member, "the first scan", |state| {
+        let erasures = stream(state, "ledger").erasures.as_ref().unwrap();
+        !erasures.scanned.is_empty()
+    })
+    .await;
+    let offset = expected.streams["ledger"].next_offset;
     expected.append(&mut writer, "ledger", 1).await;
-    Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
+    expected.erase(&mut writer, "ledger", "", offset).await;
+    wait_for_state(&member, "the second scan", |state| {
+        let erasures = stream(state, "ledger").erasures.as_ref().unwrap();
+        erasures.scan.is_some()
+    })
+    .await;
+    drop((member, phases));
+    writer.stop().await;
 }

@@ -315,14 +315,15 @@ impl Expected {
         self.stream(name).trim(first_offset);
     }
 
-    /// Erases the records with this key, and the one at this offset.
+    /// Erases the record at this offset, and those with this key unless it is empty.
     pub(super) async fn erase(&mut self, writer: &mut Writer, name: &str, key: &str, offset: u64) {
         let next_offset = self.streams[name].next_offset;
         let reason = format!("request {}", self.streams[name].erasures.len() + 1);
+        let key = (!key.is_empty()).then_some(key);
         let request = pb::EraseRequest {
             stream: name.into(),
             end: Some(writer.position(name, next_offset).await),
-            keys: vec![key.to_owned().into()],
+            keys: Vec::from_iter(key.map(|it| it.to_owned().into())),
             ranges: vec![pb::OffsetRange {
                 base_offset: offset,
                 next_offset: offset + 1,
@@ -337,7 +338,7 @@ impl Expected {
             bucket_keeps_versions: false,
         });
         for record in &mut self.stream(name).records {
-            if record.key == key || record.offset == offset {
+            if key == Some(record.key.as_str()) || record.offset == offset {
                 *record = Record {
                     offset: record.offset,
                     time_ms: record.time_ms,
