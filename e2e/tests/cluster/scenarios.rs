@@ -29,6 +29,7 @@ mod host_programs;
 mod http;
 mod kafka;
 mod ledger;
+mod mailer;
 mod mesh;
 mod metrics;
 mod on_call;

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds a commit for `make upgrade-test`, unless an earlier run has built it. OUTPUT gets its debug
-# images, its chart and its Kubernetes examples.
+# images, its CLI, its chart and its Kubernetes examples.
 # Usage: revision.sh COMMIT TARGET OUTPUT, in the root of the checkout. TARGET is the checkout's target
 # directory, which is only read.
 set -euo pipefail
@@ -37,9 +37,10 @@ mkdir -p "$scratch/target/debug" "$scratch/output"
     # `--examples` builds nothing more. It enables the features that tests enable in `make build`, so that
     # the copied dependencies match.
     CARGO_TARGET_DIR=$scratch/target CARGO_INCREMENTAL=0 $cargo build --workspace --locked --examples \
-        --bin pyramid-operator --bin pyramid-writer --bin pyramid-pusher --bin orders
+        --bin pyramid-operator --bin pyramid-writer --bin pyramid-pusher --bin pyramid --bin orders
     e2e/tools/cluster/images.sh "$scratch/target/debug" "$scratch/output/images" \
         pyramid-operator pyramid-writer pyramid-pusher pyramid-orders
+    mv "$scratch/target/debug/pyramid" "$scratch/output/pyramid"
     mv helm/pyramid "$scratch/output/chart"
     mv docs/examples/kubernetes "$scratch/output/examples"
 )

@@ -29,6 +29,8 @@ def endpoint(token=None):
             number = int(self.rfile.read(int(self.headers["Content-Length"])))
             if token and (self.headers["Authorization"], self.headers["Host"]) != (token, "mailer.example"):
                 return self.send_error(401)
+            if number < 0:  # The upgrade test parks these.
+                return self.send_error(500)
             row = [self.headers["ce-id"], self.headers["ce-partitionkey"], number]
             with pool.connection() as db:
                 db.execute("INSERT INTO requests (event, key, number) VALUES (%s, %s, %s)", row)

@@ -28,7 +28,8 @@ const SUBSCRIPTION_SPEC: &str = "  serviceAccounts: [endpoint]
 ";
 
 /// The table has no unique key, so that a repeated request is stored and found.
-const SCHEMA: &str = "CREATE TABLE requests (id bigserial, event text, key text, number bigint)";
+pub(super) const SCHEMA: &str =
+    "CREATE TABLE requests (id bigserial, event text, key text, number bigint)";
 
 /// An endpoint that may only read, and that checks a token, gets each record once and in order per
 /// key, through a rolling deploy and a recreation of its Subscription under load. A replay repeats

@@ -1,5 +1,5 @@
 //! `make upgrade-test`: upgrades an earlier revision to the checkout under load, rolls back,
-//! upgrades again and raises the feature level. The applications keep their old pushers throughout.
+//! upgrades again and raises the feature level. The applications keep their old pushers until then.
 //!
 //! The old images have the tag of their version, which their chart and examples expect, and the
 //! checkout's get the tag of [`UPGRADE_SCRIPT`]. Both builds may have the same version, so all
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::ledger::Ledger;
+use super::mailer::Mailer;
 use super::metrics::PodMetrics;
 use super::recovery::{CHUNK_SUFFIX, KEYS_DOC, ShellUser, rotate_key, wait_for_uploads};
 use super::replicas::ReplicatedWriter;
@@ -67,8 +68,12 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
     };
     let open = Ledger::open(&user).boxed_local();
     let ledger = run_phase(cluster, "start the ledger", open).await?;
+    let old_cli = revision.join("pyramid");
+    let open = Mailer::open(&user, &old_cli).boxed_local();
+    let mailer = run_phase(cluster, "start the mailer", open).await?;
     let check_load = async |level: u32| {
         ledger.run_round().boxed_local().await?;
+        mailer.run_round().boxed_local().await?;
         trial.check_load(level).await
     };
     let rotate = async {
@@ -102,6 +107,10 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
         (
             "read the history with an old and a new pusher",
             trial.read_history().boxed_local(),
+        ),
+        (
+            "replace the mailer's pushers",
+            mailer.replace_pushers().boxed_local(),
         ),
         ("verify the bucket", verify_bucket(cluster).boxed_local()),
         (

@@ -19,8 +19,8 @@ use crate::quickstart::shell_blocks;
 const GUIDE: &str = include_str!("../../../../docs/guides/fail-over-to-another-region.md");
 const OUTBOX_GUIDE: &str = include_str!("../../../../docs/guides/outbox.md");
 const SCRIPT: &str = include_str!("regions.py");
-const SCHEMA: &str = include_str!("regions.sql");
-const CHECKOUT_SCRIPT: &str = r#"set -- /usr/lib/postgresql/*/bin/psql
+pub(super) const SCHEMA: &str = include_str!("regions.sql");
+pub(super) const CHECKOUT_SCRIPT: &str = r#"set -- /usr/lib/postgresql/*/bin/psql
 while true; do
     printf '%s\n' 'SELECT sell() \watch 0.2' | "$1" -X "$DATABASE_URL" >/dev/null
     sleep 1
