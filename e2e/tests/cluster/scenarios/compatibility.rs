@@ -80,8 +80,15 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
         user.shell(&key_backup_script()?).await?;
         rotate_key(&user).await
     };
+    let export_file = dir.join("export.jsonl");
+    let export = async {
+        let name = ledger.stream_name();
+        let arguments = format!("export {name} >'{}'", export_file.display());
+        run_on_bucket(cluster, &old_cli, &arguments).await.map(drop)
+    };
     let phases = [
         ("load on the revision", check_load(level).boxed_local()),
+        ("export with the revision's CLI", export.boxed_local()),
         ("upgrade", trial.upgrade("").boxed_local()),
         ("rotate the key", rotate.boxed_local()),
         ("load after the upgrade", check_load(level).boxed_local()),
@@ -111,6 +118,10 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
         (
             "replace the mailer's pushers",
             mailer.replace_pushers().boxed_local(),
+        ),
+        (
+            "import the revision's export",
+            ledger.check_import(&export_file).boxed_local(),
         ),
         ("verify the bucket", verify_bucket(cluster).boxed_local()),
         (
@@ -558,6 +569,13 @@ fn key_backup_script() -> anyhow::Result<String> {
 
 /// The checkout's CLI plans a recovery from the bucket, and reads all chunks of both builds.
 async fn verify_bucket(cluster: &Cluster) -> anyhow::Result<()> {
+    let output = run_on_bucket(cluster, &program("pyramid")?, "verify --all").await?;
+    log_line(&format!("  {}", output.lines().last().unwrap_or_default()));
+    Ok(())
+}
+
+/// Runs a CLI on the bucket of the default Writer, and returns its output.
+async fn run_on_bucket(cluster: &Cluster, cli: &Path, arguments: &str) -> anyhow::Result<String> {
     let dir = TestDir::new()?;
     let script = format!(
         r#"export BACKUP='{backup_dir}'
@@ -565,15 +583,13 @@ async fn verify_bucket(cluster: &Cluster) -> anyhow::Result<()> {
         cd "$BACKUP"
         printf %s "$S3_ACCESS_KEY" >accessKeyId
         printf %s "$S3_SECRET_KEY" >secretAccessKey
-        '{pyramid}' verify --all --kek-file kek --object-store "s3://$S3_BUCKET" \
+        '{pyramid}' {arguments} --kek-file kek --object-store "s3://$S3_BUCKET" \
           --store-prefix pyramid-system/default --store-endpoint 'http://{address}' \
           --store-credentials "$BACKUP""#,
         backup_dir = dir.join("backup").display(),
         back_up_key = key_backup_script()?,
-        pyramid = program("pyramid")?.display(),
+        pyramid = cli.display(),
         address = cluster.s3().address(),
     );
-    let output = cluster.shell(&script).await?;
-    log_line(&format!("  {}", output.lines().last().unwrap_or_default()));
-    Ok(())
+    cluster.shell(&script).await
 }

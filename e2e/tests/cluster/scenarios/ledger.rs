@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use anyhow::ensure;
 use pyramid_e2e::process::DEADLINE;
@@ -12,6 +13,13 @@ use super::shards::{CONSUMER, KEYS, SUBSCRIPTION, ShardedShop};
 
 /// The number of records that one move of the cursor appends.
 const APPEND_RECORDS: u64 = 100;
+
+/// The target of an import. Only a manager can set its cursors.
+const COPY_STREAM: &str = "apiVersion: pyramid.dev/v1
+kind: Stream
+metadata: {name: copy}
+spec: {managers: [{serviceAccount: default}]}
+";
 
 pub(super) struct Ledger<'a> {
     application: ShardedShop<'a>,
@@ -89,6 +97,35 @@ impl<'a> Ledger<'a> {
         self.check_erased().await
     }
 
+    /// Returns the name of the stream in the bucket.
+    pub(super) fn stream_name(&self) -> String {
+        format!("{}/orders", self.application.shop.namespace)
+    }
+
+    /// Imports an export of the stream. The copy must have the same records, placeholders and cursor.
+    pub(super) async fn check_import(&self, export: &Path) -> anyhow::Result<()> {
+        let expected = records_and_cursors(&std::fs::read_to_string(export)?)?;
+        ensure!(
+            expected.iter().any(|it| it["erased"] == true)
+                && expected.iter().any(|it| it["export"] == "cursor"),
+            "the export lacks the erased record or the cursor: {expected:?}"
+        );
+        let shop = &self.application.shop;
+        shop.apply(COPY_STREAM).await?;
+        shop.wait_ready(&["streams.pyramid.dev/copy"]).await?;
+        let file = export.display();
+        self.pyramid(&format!(
+            "stream append copy --import --file '{file}' --producer copy"
+        ))
+        .await?;
+        let found = records_and_cursors(&self.pyramid("export copy").await?)?;
+        ensure!(
+            found == expected,
+            "the copy has {found:?} instead of {expected:?}"
+        );
+        Ok(())
+    }
+
     async fn pyramid(&self, arguments: &str) -> anyhow::Result<String> {
         let namespace = self.application.shop.namespace;
         self.user
@@ -134,4 +171,18 @@ impl<'a> Ledger<'a> {
         );
         Ok(())
     }
+}
+
+/// Returns what an import preserves of an export.
+fn records_and_cursors(export: &str) -> anyhow::Result<Vec<Value>> {
+    let mut items = Vec::new();
+    for line in export.lines() {
+        let item: Value = serde_json::from_str(line)?;
+        if item["export"].is_null() || item["export"] == "cursor" {
+            let fields = ["export", "name", "offset", "key", "value", "erased"];
+            let kept = fields.into_iter().map(|it| (it, item[it].clone()));
+            items.push(kept.collect());
+        }
+    }
+    Ok(items)
 }
