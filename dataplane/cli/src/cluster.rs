@@ -551,11 +551,15 @@ pub(crate) async fn explain_api_error(
     anyhow!("{text}; an administrator can grant access with `{command}`")
 }
 
+/// The Helm chart, as the installation guide names it.
+pub(crate) const CHART: &str = "oci://REGISTRY/charts/pyramid";
+
 /// Returns the command that installs the Helm chart.
 pub(crate) fn install_command(system: &str) -> String {
     format!(
-        "helm install pyramid helm/pyramid --namespace {system} --create-namespace --set \
-         image.registry=REGISTRY --set defaultWriter.spec.objectStore.bucket=BUCKET"
+        "helm install pyramid {CHART} --version {} --namespace {system} --create-namespace --set \
+         image.registry=REGISTRY --set defaultWriter.spec.objectStore.bucket=BUCKET",
+        env!("CARGO_PKG_VERSION")
     )
 }
 

@@ -27,8 +27,8 @@ use serde_json::Value;
 use crate::cluster::connect::{AccountNotAllowed, check_issuer};
 use crate::cluster::streams::{self, format_condition};
 use crate::cluster::{
-    self, ChartRole, Cluster, DiscoveryConfig, SYSTEM_NAMESPACE, api_error_text, install_command,
-    is_missing_crd, user,
+    self, CHART, ChartRole, Cluster, DiscoveryConfig, SYSTEM_NAMESPACE, api_error_text,
+    install_command, is_missing_crd, user,
 };
 use crate::exit::ProblemsError;
 use crate::output::{Output, OutputFormat, ignore_closed};
@@ -275,7 +275,10 @@ impl InstallChecker {
                 CheckFinding::failed(
                     CHECK_NAME,
                     message,
-                    "helm show crds helm/pyramid | kubectl apply --server-side -f -".to_owned(),
+                    format!(
+                        "helm show crds {CHART} --version INSTALLED_VERSION | kubectl apply \
+                         --server-side -f -"
+                    ),
                 )
             }
         })
@@ -735,8 +738,8 @@ fn has_pusher(pod: &DynamicObject) -> bool {
 /// Returns the command that changes a single chart value.
 fn upgrade_command(system: &str, value: &str) -> String {
     format!(
-        "helm upgrade pyramid helm/pyramid --namespace {system} --reset-then-reuse-values --set \
-         {value}"
+        "helm upgrade pyramid {CHART} --version INSTALLED_VERSION --namespace {system} \
+         --reset-then-reuse-values --set {value}"
     )
 }
 
@@ -916,7 +919,8 @@ mod tests {
             command.ends_with(" --set 'writerNamespaces={ops,bank,sys}'"),
             "{command}"
         );
-        let bucket = "helm upgrade pyramid helm/pyramid --namespace sys --reset-then-reuse-values \
+        let bucket = "helm upgrade pyramid oci://REGISTRY/charts/pyramid --version \
+                      INSTALLED_VERSION --namespace sys --reset-then-reuse-values \
                       --set defaultWriter.create=true \
                       --set defaultWriter.spec.objectStore.bucket=BUCKET";
         assert_eq!(

@@ -28,8 +28,11 @@ use crate::harness::{ChildGuard, CommandOutput, OutputLines, command, run};
 
 /// The timeout is long because the API server creates its built-in objects at startup.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const INSTALL_COMMAND: &str = "helm install pyramid helm/pyramid --namespace pyramid-system \
-                       --create-namespace";
+const INSTALL_COMMAND: &str = concat!(
+    "helm install pyramid oci://REGISTRY/charts/pyramid --version ",
+    env!("CARGO_PKG_VERSION"),
+    " --namespace pyramid-system --create-namespace"
+);
 
 /// A namespace on the API server that all tests in this file share.
 struct TestCluster {
