@@ -2,6 +2,7 @@
 //!
 //! The functions do not depend on the build, so that the ordinary one tests them.
 
+use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Command};
 
@@ -38,6 +39,13 @@ const MISSING: [&str; 13] = [
 /// The flags with which `pyramid dev` runs manifests. Other commands give them other meanings.
 const MISSING_IN_DEV: [&str; 3] = ["--file", "--target", "-f"];
 
+/// The phrases that name a missing part in the help of a remaining flag.
+const MISSING_PHRASES: [&str; 3] = [
+    "`s3://BUCKET`, `gs://BUCKET`, `az://ACCOUNT/CONTAINER` or ",
+    ", --kafka",
+    ", except --store-ca, which applies to both",
+];
+
 fn is_missing(command: &str, word: &str) -> bool {
     let starts_word = |start: &&str| word.starts_with(start);
     MISSING.iter().any(starts_word) || (command == "dev" && MISSING_IN_DEV.iter().any(starts_word))
@@ -54,7 +62,7 @@ fn trim_command(command: Command) -> Command {
     let name = command.get_name().to_owned();
     let end = command.get_after_help().map(ToString::to_string);
     let command = command
-        .mut_args(|flag| hide_if_missing(&name, flag))
+        .mut_args(|flag| trim_flag(&name, flag))
         .mut_subcommands(trim_command);
     match end {
         Some(end) => command.after_help(trim_text(&name, &end)),
@@ -62,10 +70,21 @@ fn trim_command(command: Command) -> Command {
     }
 }
 
-fn hide_if_missing(command: &str, flag: Arg) -> Arg {
+fn trim_flag(command: &str, mut flag: Arg) -> Arg {
     let long = format!("--{}", flag.get_long().unwrap_or_default());
     let is_hidden = flag.is_hide_set() || is_missing(command, &long);
+    if let Some(help) = flag.get_help().map(trim_phrases) {
+        flag = flag.help(help);
+    }
+    if let Some(help) = flag.get_long_help().map(trim_phrases) {
+        flag = flag.long_help(help);
+    }
     flag.hide(is_hidden)
+}
+
+fn trim_phrases(help: &StyledStr) -> String {
+    let phrases = MISSING_PHRASES.into_iter();
+    phrases.fold(help.to_string(), |text, it| text.replace(it, ""))
 }
 
 /// Removes the examples and the paragraphs that name a missing part.
@@ -120,6 +139,23 @@ mod tests {
         assert!(help.contains("pyramid dev --replicas 3"), "{help}");
         for usage in ["--kafka [", "--file <", "--store-region <", "dev -f"] {
             assert!(!help.contains(usage), "{usage}: {help}");
+        }
+    }
+
+    #[test]
+    fn no_visible_flag_describes_a_missing_part() {
+        let root = trim_help(crate::parser());
+        let mut commands = vec![&root];
+        while let Some(command) = commands.pop() {
+            let children = command.get_subcommands();
+            commands.extend(children.filter(|it| !is_missing("", it.get_name())));
+            for flag in command.get_arguments().filter(|it| !it.is_hide_set()) {
+                for help in flag.get_help().into_iter().chain(flag.get_long_help()) {
+                    let help = help.to_string();
+                    let mut words = help.split([' ', '`']);
+                    assert!(!words.any(|it| is_missing("", it)), "{help}");
+                }
+            }
         }
     }
 
