@@ -53,6 +53,8 @@ fn typo_fails_and_a_repetition_succeeds() {
     );
     let (_, counts) = notices_and_counts(&erase(&dev, "orders --key ann"));
     assert_eq!(counts, json!([0]));
+    let text = stream(&dev, "erase orders --key ann --reason r --yes").stdout;
+    assert!(text.starts_with("recorded the erasure; orders"), "{text}");
     erase(&dev, "orders --key nan").expect_failure(1);
     let (_, counts) = notices_and_counts(&erase(&dev, "orders --key nan --no-count"));
     assert_eq!(counts, json!([null]));

@@ -130,11 +130,13 @@ pub(super) async fn run(
         let ids = target.erase(&keys, &args.reason).await.with_context(|| {
             format!("the erasure stopped at {name}, so repeat the command until it succeeds")
         })?;
-        let text = format!(
-            "erasing {} from {name}, before offset {}",
-            describe_matches(target.matches),
-            target.end
-        );
+        let end = target.end;
+        let text = if target.matches == Some(0) {
+            format!("recorded the erasure; {name} has no readable match before offset {end}")
+        } else {
+            let matches = describe_matches(target.matches);
+            format!("erasing {matches} from {name}, before offset {end}")
+        };
         let json = json!({
             "stream": name.as_str(), "ids": ids, "next_offset": target.end,
             "matching_records": target.matches, "later_records": later_records,
@@ -148,9 +150,9 @@ pub(super) async fn run(
         .map(|it| shell_quote(it.name.as_str()))
         .collect();
     let advice = format!(
-        "They are unreadable now, but the erasure is not complete until `pyramid stream erasures \
-         {}` shows a time under COMPLETED. Run it with the same connection options, such as the \
-         service account",
+        "No selected record is readable now, but the erasure is not complete until `pyramid \
+         stream erasures {}` shows a time under COMPLETED. Run it with the same connection \
+         options, such as the service account",
         names.join(" ")
     );
     output.print_all([advice], None::<()>)
@@ -371,6 +373,10 @@ async fn ask(targets: &[Target], keys: &KeyCounts) -> anyhow::Result<()> {
         print_notice(&format!("stream {}: {matches}", target.name));
     }
     let streams = pluralize(targets.len() as u64, "stream");
+    if total == Some(0) {
+        let question = format!("No readable record matches. Record the erasure in {streams}?");
+        return confirm(&question).await;
+    }
     let matches = describe_matches(total);
     confirm(&format!("Permanently erase {matches} from {streams}?")).await
 }
