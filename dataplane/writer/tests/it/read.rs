@@ -636,4 +636,12 @@ async fn recovery_point_does_not_wait_for_the_archiver() {
         appended.append_time_ms
     );
     writer.stop().await;
+
+    // A read-only replica never leads, and must not report that everything is archived.
+    let writer = machine.start(&["--read-only"]).await;
+    assert_eq!(
+        writer.info("a").await.recovery_point_ms,
+        appended.append_time_ms
+    );
+    writer.stop().await;
 }

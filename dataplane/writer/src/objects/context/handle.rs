@@ -24,7 +24,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit};
 use crate::log::admission::WAL_COMPRESSION_RATIO_MAX;
 use crate::log::appender::{AppenderFailure, AppenderHandle};
 use crate::objects::archive::window;
-use crate::objects::context::archive_progress::needs_archived_shards;
+use crate::objects::context::archive_progress::{ArchiveProgress, needs_archived_shards};
 use crate::objects::context::chunk_memory::ChunkMemory;
 use crate::objects::context::period::LeaderPeriod;
 use crate::objects::context::snapshot_retention::SnapshotRetention;
@@ -127,18 +127,20 @@ impl ShipperHandle {
     }
 
     /// Returns the log time of the oldest change that a loss of all volumes may lose, if there is
-    /// one. Only the leader knows it. The result covers all changes that were applied before the call.
+    /// one. The result covers all changes that were applied before the call. A replica that does not
+    /// lead, such as a read-only one, counts only the newest snapshot as archived.
     pub async fn recovery_point_ms(&self) -> Option<u64> {
-        let period = self.period()?;
-        period
-            .archive
+        let period = self.period();
+        let unknown = ArchiveProgress::default();
+        let archive = period.as_ref().map_or(&unknown, |it| &it.archive);
+        archive
             .find_recovery_point(&self.view, &self.parts.wal)
             .await;
-        period.archive.recovery_point_ms(&self.view)
+        archive.recovery_point_ms(&self.view)
     }
 
     /// Returns [`Self::recovery_point_ms`] without reading the log, so its time may be too recent
-    /// until the archiver's next check.
+    /// until the archiver's next check. Only the leader knows it.
     #[must_use]
     pub fn cached_recovery_point_ms(&self) -> Option<u64> {
         self.period()?.archive.recovery_point_ms(&self.view)
