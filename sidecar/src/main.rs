@@ -59,9 +59,8 @@ struct PodArgs {
 /// The exit code for invalid settings.
 const EX_CONFIG: u8 = 78;
 
-/// The maximum number of worker threads. A second one would be woken for almost every request, only
-/// to take over a few microseconds of work. Chunks are decoded on other threads.
-const WORKERS_MAX: usize = 1;
+/// The maximum number of worker threads. Chunks are decoded on other threads.
+const WORKERS_MAX: usize = 2;
 
 fn main() -> ExitCode {
     let command = Command::parse();
