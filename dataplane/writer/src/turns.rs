@@ -21,8 +21,8 @@ pub(crate) const INLINE_BYTES_MAX: usize = 16 << 10;
 /// A step takes one turn for this many streams, producers or cursors.
 const ITEMS_PER_TURN: usize = 32;
 
-/// A fixed number of turns, which work gets in order of arrival.
-#[derive(Debug)]
+/// A fixed number of turns, which work gets in order of arrival. Clones share them.
+#[derive(Clone, Debug)]
 pub(crate) struct Turns {
     threads: Threads,
     count: usize,

@@ -2,11 +2,13 @@
 //! responses in request order.
 //!
 //! A request gets its place in the [`window`], waits in the [`pipeline`] of its stream if it must, is
-//! parsed and checked in [`request`], and is then admitted. Admission never waits. For the places
-//! where an append does, see `docs/decisions/0002-backpressure-for-appends.md`.
+//! parsed and checked in [`request`], and is then admitted. The [`validator`] checks the records of a
+//! large one. Admission never waits. For the places where an append does, see
+//! `docs/decisions/0002-backpressure-for-appends.md`.
 
 mod pipeline;
 mod request;
+mod validator;
 mod window;
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -15,6 +17,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use pyramid_protocol::StreamId;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -24,12 +27,14 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use self::pipeline::Pipeline;
-use self::request::{IncomingAppend, Target, validate_records};
+use self::request::{CheckedAppend, IncomingAppend, Target, validate_records};
+use self::validator::Validator;
 use self::window::{PREPAID_ITEMS, Reservation, Window};
 use crate::api::audit::ConnectionAudit;
 use crate::api::cursors::{self, AppendCursor};
 use crate::api::limits::{DecodedRequest, MessageStream, RawRequest};
 use crate::api::streams::deleted_refusal;
+use crate::log::admission::Permit;
 use crate::log::appender::{AppendResult, AppenderFailure, Leadership};
 use crate::member::allowance::Allowance;
 use crate::member::{Member, refusals};
@@ -79,8 +84,10 @@ pub(super) struct Session {
     /// The status to return after the last response.
     final_status: Option<Status>,
     window: Window,
-    /// The appends that were passed to the appender, in that order.
+    /// The appends that were passed to the validator or the appender, in that order.
     queued: VecDeque<(Reservation, QueuedAppend)>,
+    /// It exists from the first large append until all requests are answered.
+    validator: Option<Validator>,
     /// The work on the serving thread since the last turn, in plain bytes.
     inline_bytes: usize,
     streams: HashMap<String, StreamState>,
@@ -127,8 +134,11 @@ struct QueuedAppend {
     has_producer: bool,
     cursor: Option<AppendCursor>,
     /// Only the oldest one is polled, so a check sees the effects of all earlier appends.
-    result: BoxFuture<'static, AppendResult>,
+    result: BoxFuture<'static, QueuedResult>,
 }
+
+/// The result from the appender, or the refusal of an append that has not reached it.
+type QueuedResult = Result<AppendResult, Refusal>;
 
 impl Session {
     pub(super) fn new(
@@ -156,6 +166,7 @@ impl Session {
             is_closing: false,
             final_status: None,
             queued: VecDeque::new(),
+            validator: None,
             inline_bytes: 0,
             streams: HashMap::new(),
             broken_streams: HashSet::new(),
@@ -179,6 +190,7 @@ impl Session {
             if self.window.is_empty() {
                 self.window.shrink(self.streams.len());
                 self.queued.shrink_to(PREPAID_ITEMS);
+                self.validator = None;
             }
             let can_read =
                 !self.is_closing && self.window.has_room(self.queued.len(), &self.allowance);
@@ -261,14 +273,29 @@ impl Session {
     }
 
     /// Completes the oldest queued append, and submits the appends that were waiting for it.
-    async fn complete(&mut self, result: AppendResult) {
+    async fn complete(&mut self, result: QueuedResult) {
         let Some((reservation, queued)) = self.queued.pop_front() else {
             return;
         };
         let stream = &queued.stream;
         if let Some(state) = self.streams.get_mut(stream) {
-            state.pipeline.complete(&result);
+            let is_duplicate = matches!(result, Ok(Ok(AppendOutcome::Duplicate(_))));
+            state.pipeline.complete(is_duplicate);
         }
+        match result {
+            Ok(result) => self.respond(reservation, &queued, result),
+            Err(refusal) => self.refuse(reservation, stream, refusal),
+        }
+        while let Some(state) = self.streams.get_mut(stream)
+            && let Some(held) = state.pipeline.next_held()
+        {
+            self.hold_or_submit(held).await;
+        }
+    }
+
+    /// Responds to an append that has reached the appender.
+    fn respond(&mut self, reservation: Reservation, queued: &QueuedAppend, result: AppendResult) {
+        let stream = &queued.stream;
         let cursor = queued.cursor.as_ref();
         let conflicting = cursor.filter(|_| cursors::is_conflict(&result));
         let result = match result {
@@ -294,11 +321,6 @@ impl Session {
             self.audit.append_refused(stream, refusal.reason(), false);
         }
         self.window.respond(reservation, result);
-        while let Some(state) = self.streams.get_mut(stream)
-            && let Some(held) = state.pipeline.next_held()
-        {
-            self.hold_or_submit(held).await;
-        }
     }
 
     /// Returns the refusal for a failure. The log may have been full only for this tenant.
@@ -329,12 +351,17 @@ impl Session {
         }
         match self.submit(&mut incoming).await {
             Ok(queued) => self.queued.push_back((incoming.reservation, queued)),
-            Err(refusal) => self.refuse(incoming, refusal),
+            Err(refusal) => self.refuse(incoming.reservation, &incoming.stream, refusal),
         }
     }
 
     /// Checks, admits and queues an append. After an error, `incoming` still has its stream.
     async fn submit(&mut self, incoming: &mut IncomingAppend) -> Result<QueuedAppend, Refusal> {
+        let is_large = incoming.request.records_len() > INLINE_BYTES_MAX;
+        if !is_large && let Some(validator) = &self.validator {
+            // A small append must not overtake those that are being validated.
+            validator.finished().await;
+        }
         let member = &*self.member;
         let caller = &self.caller;
         let version = *self.permission_check.configuration.borrow();
@@ -366,7 +393,7 @@ impl Session {
             validate_records(&append.request)?;
             reservation.release_request();
             let check = check.check(&self.member, &self.leadership, &target.shared, stream_id);
-            (check, 0)
+            (check.map(Ok).boxed(), 0)
         } else {
             let usage = member.usage();
             if usage.refuses_appends() {
@@ -375,14 +402,13 @@ impl Session {
             let permit = self.allowance.admit(append.plain_len(), usage)?;
             let is_compressed = !append.request.compressed_records.is_empty();
             reservation.transfer_to(&permit, is_compressed, &self.account)?;
-            let session = target.shared.clone();
-            if append.request.records_len() <= INLINE_BYTES_MAX {
-                append.enqueue(member, session, permit)?
+            if is_large {
+                let start = || Validator::start(self.allowance.appends.clone());
+                let validator = self.validator.get_or_insert_with(start);
+                enqueue_large(validator, Arc::clone(&self.member), append, permit).await?
             } else {
-                // The job also queues the append, so a client that stalls this call holds no permit.
-                let member = Arc::clone(&self.member);
-                let job = move || append.enqueue(&member, session, permit);
-                self.allowance.appends.run(job).await?
+                let (result, record_count) = append.enqueue(member, permit)?;
+                (result.map(Ok).boxed(), record_count)
             }
         };
         pipeline.record_queued(is_conditional, producer, record_count);
@@ -396,13 +422,12 @@ impl Session {
     }
 
     /// Refuses an append that has not reached the appender, and all later ones to its stream.
-    fn refuse(&mut self, incoming: IncomingAppend, refusal: Refusal) {
-        let stream = incoming.stream.as_str();
+    fn refuse(&mut self, reservation: Reservation, stream: &str, refusal: Refusal) {
         self.member.metrics.refused(Call::Append, &refusal);
         self.audit.append_refused(stream, refusal.reason(), true);
         self.permission_check.schedule();
         self.broken_streams.insert(self.hasher.hash_one(stream));
-        self.window.respond(incoming.reservation, Err(refusal));
+        self.window.respond(reservation, Err(refusal));
         if self.broken_streams.len() == SESSION_REFUSED_STREAMS_MAX && !self.is_closing {
             let text = format!(
                 "the session was closed after appends to {SESSION_REFUSED_STREAMS_MAX} streams \
@@ -411,6 +436,26 @@ impl Session {
             self.close(Refusal::new(Reason::SessionBroken, text));
         }
     }
+}
+
+/// Works like [`CheckedAppend::enqueue`] through the validator. It waits for the number of records only
+/// if the append has a producer, whose next sequence number depends on it, and otherwise returns 0.
+async fn enqueue_large(
+    validator: &Validator,
+    member: Arc<Member>,
+    append: CheckedAppend,
+    permit: Permit,
+) -> Result<(BoxFuture<'static, QueuedResult>, u32), Refusal> {
+    let has_producer = append.request.producer.is_some();
+    // The job also queues the append, so a client that stalls its call holds no permit.
+    let job = validator.run(append.plain_len(), move || append.enqueue(&member, permit));
+    let enqueued = job.map(|it| it.unwrap_or_else(|| Err(refusals::shutting_down())));
+    if has_producer {
+        let (result, record_count) = enqueued.await?;
+        return Ok((result.map(Ok).boxed(), record_count));
+    }
+    let result = async move { Ok(enqueued.await?.0.await) };
+    Ok((result.boxed(), 0))
 }
 
 fn too_many_streams() -> Refusal {

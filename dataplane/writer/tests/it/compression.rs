@@ -144,6 +144,45 @@ async fn invalid_frame_is_refused_and_leaves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pipelined_frames_keep_their_order_and_leave_no_gap() {
+    let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
+    let large = || compressed(plain(&texts("a")));
+    let small = || append("a", &["small"]);
+    let invalid = pb::AppendRequest {
+        records_crc32c: Some(0),
+        ..large()
+    };
+    let requests = [
+        large(),
+        large(),
+        small(),
+        large(),
+        invalid,
+        large(),
+        small(),
+    ];
+    let count = requests.len();
+    let mut session = writer.session().await;
+    for request in requests {
+        session.send(request).await;
+    }
+    let mut results = Vec::new();
+    for _ in 0..count {
+        let result = session.response().await;
+        results.push(result.map(|it| it.next_offset()).map_err(|it| it.reason()));
+    }
+    let broken = Err(Reason::SessionBroken);
+    let invalid = Err(Reason::Invalid);
+    assert_eq!(
+        results,
+        [Ok(20), Ok(40), Ok(41), Ok(61), invalid, broken, broken]
+    );
+    drop(session);
+    assert_eq!(writer.info("a").await.next_offset, 61);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn producers_conditions_and_cursors_see_plain_records() {
     let (_machine, mut writer) = Machine::with_stream_a(&[], &[]).await;
     let pb::InitProducerResponse { id, instance, .. } =

@@ -3,10 +3,8 @@
 use std::collections::VecDeque;
 
 use pyramid_protocol::pb::v1 as pb;
-use pyramid_state::AppendOutcome;
 
 use super::request::IncomingAppend;
-use crate::log::appender::AppendResult;
 
 /// The appends of a session to one stream that have not completed.
 #[derive(Default)]
@@ -69,11 +67,11 @@ impl Pipeline {
             producer.and_then(|producer| producer.sequence.checked_add(record_count.into()));
     }
 
-    pub(super) fn complete(&mut self, result: &AppendResult) {
+    pub(super) fn complete(&mut self, is_duplicate: bool) {
         self.in_flight -= 1;
         // The producer may have batched its records differently the first time, so the next append
         // can be refused even though its sequence continues this one.
-        if matches!(result, Ok(AppendOutcome::Duplicate(_))) {
+        if is_duplicate {
             self.next_sequence = None;
         }
     }
@@ -81,9 +79,6 @@ impl Pipeline {
 
 #[cfg(test)]
 mod tests {
-    use pyramid_protocol::Offset;
-    use pyramid_state::AppendPosition;
-
     use super::*;
 
     #[test]
@@ -116,12 +111,7 @@ mod tests {
             );
         }
         state.record_queued(false, of(1, 0), 2);
-        state.complete(&Ok(AppendOutcome::Duplicate(AppendPosition {
-            first: Offset::new(0),
-            next: Offset::new(2),
-            epoch: 0,
-            time_ms: 0,
-        })));
+        state.complete(true);
         state.record_queued(false, of(1, 2), 2);
         assert!(
             state.is_uncertain,

@@ -38,6 +38,9 @@ pub(super) struct Target {
     /// The configuration version at which the append permission was last checked.
     checked_version: u64,
     pub(super) shared: SessionStream,
+    /// Set once the records of an append were refused. Unlike `shared`, it spares the earlier appends
+    /// that still wait in the appender.
+    validation: SessionStream,
 }
 
 /// An append that is well-formed and permitted, and that the applied State does not rule out.
@@ -47,6 +50,8 @@ pub(super) struct CheckedAppend {
     pub(super) request: pb::AppendRequest,
     /// The position of a condition on keys, in the current epoch.
     unchanged_since: Option<Position>,
+    session: SessionStream,
+    validation: SessionStream,
 }
 
 impl Target {
@@ -67,6 +72,7 @@ impl Target {
             revision: stream.revision,
             checked_version: config_version,
             shared: SessionStream::default(),
+            validation: SessionStream::default(),
         })
     }
 
@@ -111,6 +117,8 @@ impl Target {
             append,
             request,
             unchanged_since,
+            session: self.shared.clone(),
+            validation: self.validation.clone(),
         })
     }
 
@@ -131,7 +139,7 @@ impl Target {
             caller.check(Permission::Append, stream)?;
             self.checked_version = config_version;
         }
-        if self.shared.is_broken() {
+        if self.shared.is_broken() || self.validation.is_broken() {
             return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
         }
         let stream_id = self.stream_id.get();
@@ -156,11 +164,24 @@ impl CheckedAppend {
     }
 
     /// Validates the records of an admitted append, and passes it to the appender. Returns its result
-    /// and its number of records.
+    /// and its number of records. After a refusal, it refuses the later appends to the stream, which
+    /// may have been admitted already.
     pub(super) fn enqueue(
         self,
         member: &Member,
-        session: SessionStream,
+        permit: Permit,
+    ) -> Result<(BoxFuture<'static, AppendResult>, u32), Refusal> {
+        let validation = self.validation.clone();
+        if validation.is_broken() {
+            return Err(refusals::appender_refusal(AppenderFailure::SessionBroken));
+        }
+        self.validate_and_enqueue(member, permit)
+            .inspect_err(|_| validation.mark_broken())
+    }
+
+    fn validate_and_enqueue(
+        self,
+        member: &Member,
         mut permit: Permit,
     ) -> Result<(BoxFuture<'static, AppendResult>, u32), Refusal> {
         let mut append = self.append;
@@ -177,7 +198,9 @@ impl CheckedAppend {
         if let Some(update) = &append.cursor {
             cursors::reserve_metadata(member, append.stream_id, update, &mut permit)?;
         }
-        let result = member.appender.append(append, condition, session, permit);
+        let result = member
+            .appender
+            .append(append, condition, self.session, permit);
         Ok((result, record_count))
     }
 }
