@@ -205,7 +205,7 @@ async fn serve_connection(
             Ok::<_, Infallible>(call.finish(response))
         }
     });
-    let server = net::http_server();
+    let server = net::http_server(limits::STREAM_WINDOW_BYTES);
     let io = TokioIo::new(HeadTimeout::new(connection, activity.clone()));
     let mut serving = pin!(server.serve_connection(io, service));
     let served = tokio::select! {

@@ -44,9 +44,6 @@ const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 pub const SERVER_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// A server's HTTP/2 connection window.
 pub const SERVER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// The HTTP/2 stream window of [`http_server`]. It is the protocol's default, because a client may
-/// send that much before it knows the server's settings.
-pub const LOCAL_STREAM_WINDOW_BYTES: u32 = (64 << 10) - 1;
 /// The kernel's receive buffer for a connection of [`TcpAccept::with_small_buffers`].
 pub const LOCAL_SOCKET_BUFFER_BYTES: usize = 128 << 10;
 /// The unsent data above which [`http_server`] and [`TcpAccept::with_small_buffers`] accept no more.
@@ -669,14 +666,14 @@ pub fn server_with_age(age: ConnectionAge) -> Server {
 /// The connection window covers the windows of all calls, so stalled calls cannot block others. The
 /// service must therefore limit the number of calls whose bodies it does not read.
 #[must_use]
-pub fn http_server() -> auto::Builder<TokioExecutor> {
+pub fn http_server(stream_window_bytes: u32) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().max_buf_size(HTTP1_HEAD_BYTES_MAX);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .initial_stream_window_size(LOCAL_STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CALLS_PER_CONNECTION_MAX * LOCAL_STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(stream_window_bytes)
+        .initial_connection_window_size(CALLS_PER_CONNECTION_MAX * stream_window_bytes)
         .max_send_buf_size(LOCAL_UNSENT_BYTES_MAX as usize)
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
