@@ -14,10 +14,10 @@ use crate::memory::{MemoryShares, RequestShare};
 const CONNECTION_BYTES: usize = 32 << 10;
 /// The task and the buffers of an HTTP/2 call, without its headers.
 const CALL_BYTES: usize = 16 << 10;
-/// The receive window of an HTTP/2 call. It cannot be below the protocol's default of 65,535, because
-/// a client may send that much before it knows the server's settings.
-pub(super) const STREAM_WINDOW_BYTES: u32 = (64 << 10) - 1;
-const WINDOW_BYTES: usize = STREAM_WINDOW_BYTES as usize;
+/// The receive window of an HTTP/2 call. With the protocol's default of 64 KiB, large appends arrive
+/// one by one, and each gets a log entry of its own.
+pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+pub(super) const WINDOW_BYTES: usize = STREAM_WINDOW_BYTES as usize;
 /// What an `Append` call needs in addition: its window, its session and its unsent responses.
 const APPEND_CALL_BYTES: usize = WINDOW_BYTES + (64 << 10);
 /// The size up to which an append is small.

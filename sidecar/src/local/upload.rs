@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::gzip::GzipDecoder;
-use super::limits::{APPEND_COPIES, Limits, STALL_TIMEOUT};
+use super::limits::{APPEND_COPIES, Limits, STALL_TIMEOUT, WINDOW_BYTES};
 
 /// The time that a request may take to arrive if no other client waits.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -113,10 +113,15 @@ pub(super) struct Upload {
 
 impl Upload {
     pub(super) fn http(body: Body, version: Version, limits: Arc<Limits>) -> Self {
+        let is_http2 = version >= Version::HTTP_2;
         Self {
-            needs_end_stream: version >= Version::HTTP_2,
+            needs_end_stream: is_http2,
             overhead_bytes: SESSION_BYTES,
-            unread_bytes_max: LOCAL_SOCKET_BUFFER_BYTES,
+            unread_bytes_max: if is_http2 {
+                WINDOW_BYTES
+            } else {
+                LOCAL_SOCKET_BUFFER_BYTES
+            },
             ..Self::grpc(body, limits)
         }
     }

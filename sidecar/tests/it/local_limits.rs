@@ -522,8 +522,8 @@ async fn idle_append_call_makes_room_for_a_new_one() {
     let (_writer, _application, pusher) = start().await;
     let mut local = local_client(&pusher);
     let mut calls = Vec::new();
-    // 32 MiB hold one connection and 227 calls of 144 KiB.
-    for _ in 0..227 {
+    // 32 MiB hold one connection and 97 calls of 336 KiB.
+    for _ in 0..97 {
         calls.push(open_append(&mut local).await);
         sleep(TICK).await;
     }
