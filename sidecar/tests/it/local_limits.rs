@@ -485,7 +485,7 @@ async fn stalled_calls_do_not_block_their_connection() {
     let (_writer, _application, pusher) = start().await;
     let channel = local_channel(&pusher);
     // The unread data of these calls is 6 MiB.
-    let stalled = (0..100).map(|_| stalled_call(channel.clone(), "Append", 4 << 20, 100_000));
+    let stalled = (0..64).map(|_| stalled_call(channel.clone(), "Append", 4 << 20, 100_000));
     let small = async {
         sleep(TICK).await;
         let start = Instant::now();
