@@ -105,14 +105,19 @@ impl Limits {
     }
 
     pub(super) async fn admit_append_call(&self) -> Result<Reservation, Refusal> {
-        let admitted = self.admit(&self.clients, APPEND_CALL_BYTES, WINDOW_BYTES);
+        let admitted = self.admit_client(APPEND_CALL_BYTES, WINDOW_BYTES);
         admitted.await.ok_or_else(too_many_calls)
     }
 
     /// Admits the decoder of a compressed body, which runs before the size of its append is known.
     pub(super) async fn admit_decoder(&self, waiting_bytes: usize) -> Option<Reservation> {
-        self.admit(&self.clients, DECODER_BYTES, waiting_bytes)
-            .await
+        self.admit_client(DECODER_BYTES, waiting_bytes).await
+    }
+
+    /// Even the smallest pusher lets one client wait, because only that makes idle ones give way.
+    async fn admit_client(&self, bytes: usize, waiting_bytes: usize) -> Option<Reservation> {
+        let waiting_bytes = waiting_bytes.min(self.clients.waiting.capacity());
+        self.admit(&self.clients, bytes, waiting_bytes).await
     }
 
     /// Admits an append of `len` bytes, which needs `overhead_bytes` besides their copies.

@@ -519,11 +519,20 @@ async fn calls_beyond_the_memory_are_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_append_call_makes_room_for_a_new_one() {
-    let (_writer, _application, pusher) = start().await;
+    // The clients' share of each limit holds one connection and this many calls of 336 KiB.
+    for (memory_bytes, calls_max) in [(128 << 20, 97), (16 << 20, 7)] {
+        check_room_for_a_new_call(memory_bytes, calls_max).await;
+    }
+}
+
+async fn check_room_for_a_new_call(memory_bytes: usize, calls_max: usize) {
+    let writer = FakeWriter::with_streams(&["b"]).await;
+    let mut config = config(&writer, &[]);
+    config.memory_bytes = memory_bytes;
+    let pusher = TestPusher::start_with(&writer, config).await;
     let mut local = local_client(&pusher);
     let mut calls = Vec::new();
-    // 32 MiB hold one connection and 97 calls of 336 KiB.
-    for _ in 0..97 {
+    for _ in 0..calls_max {
         calls.push(open_append(&mut local).await);
         sleep(TICK).await;
     }

@@ -127,7 +127,7 @@ struct StreamState {
     pipeline: Pipeline,
 }
 
-/// An append that was passed to the appender, or a check of a cursor.
+/// An append that was passed to the validator or the appender, or a check of a cursor.
 struct QueuedAppend {
     stream: String,
     stream_id: StreamId,

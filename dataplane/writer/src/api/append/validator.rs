@@ -1,7 +1,7 @@
 //! [`Validator`] validates the large appends of one session in order, outside the serving threads.
 //!
 //! The session does not wait for it, and the appends that arrive during one turn share the next. They
-//! thus reach the appender together and share an entry, and none waits for a later one.
+//! thus reach the appender together and usually share an entry. None waits for a later one.
 
 use std::iter;
 
@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 
 use crate::turns::Turns;
 
-/// A turn takes no further append after this many plain bytes. It therefore holds a thread for about
-/// as long as the largest append does.
+/// A turn takes no further append after this many plain bytes. It therefore holds a thread at most
+/// one and a half times as long as the largest append does.
 const TURN_BYTES: usize = APPEND_BYTES_MAX / 2;
 
 /// Its task proceeds even if the client stalls the session. Dropping it cancels the jobs that have no
