@@ -122,17 +122,21 @@ async fn consumers(backend: BackendArgs, names: &[String]) -> Step {
     if names.is_empty() {
         return Step::done(subject, "there are no subscriptions");
     }
+    let command = if IS_DEMO_BUILD {
+        "pyramid sub halted"
+    } else {
+        "pyramid sub halted -A"
+    };
     match find_halts(backend, names).await {
         Ok((halted, _)) if !halted.is_empty() => {
-            let next =
-                "run `pyramid sub halted -A`, undo the records that it lists, and add --move";
+            let next = format!("run `{command}`, undo the records that it lists, and add --move");
             let message = format!("{} halted", count(&halted));
-            Step::new(subject, StepState::Open, message, next).with_details(halted)
+            Step::new(subject, StepState::Open, message, &next).with_details(halted)
         }
         Ok((_, unknown)) if !unknown.is_empty() => {
-            let next = "start their applications; `pyramid sub halted -A` shows what is missing";
+            let next = format!("start their applications; `{command}` shows what is missing");
             let message = format!("{} may still halt", count(&unknown));
-            Step::new(subject, StepState::Unknown, message, next).with_details(unknown)
+            Step::new(subject, StepState::Unknown, message, &next).with_details(unknown)
         }
         Ok(_) => Step::done(subject, format!("{}, and none is halted", count(names))),
         Err(error) => {
