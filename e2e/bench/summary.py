@@ -34,7 +34,8 @@ SYNCED_PEERS = ("kafka-synced", "nats-synced")
 BASELINES = {OURS: BASELINE, "grpc": "baseline-grpc", "http": "baseline-http"}
 # In a row and a figure, one of Pyramid's columns must reach this multiple of the best of some others.
 RELATIVE_GOALS = [
-    ("producers", RATE, "http", 1, SYNCED_PEERS),
+    ("batches", RATE, "grpc", 1, ("kafka-synced",)),
+    ("producers", RATE, "http", 1.2, SYNCED_PEERS),
     ("producers", RATE, "grpc", 2, ("nats-synced",)),
     *(("fixed-3000", name, "http", 1, SYNCED_PEERS) for name in DELIVERED.values()),
     *(("one", "p50", column, NOISE, (BASELINES[column],)) for column in ("grpc", "http")),
