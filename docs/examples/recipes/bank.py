@@ -100,7 +100,8 @@ def execute(command, changes):
         check_id(text)
     if any(type(cents) is not int for cents in changes.values()):
         raise ValueError("an amount must be a whole number of cents")
-    events = [{"key": account, "value": json.dumps({"command": command, "cents": cents})} for account, cents in changes.items()]
+    events = [{"key_encoded": quote(account, safe=""), "value": json.dumps({"command": command, "cents": cents})}
+              for account, cents in changes.items()]
     has_caught_up = False
     while True:
         with pool.connection() as db:
