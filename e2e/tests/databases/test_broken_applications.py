@@ -276,6 +276,9 @@ class DroppedTable(Scenario):
         self.append_orders()
         self.eventually(self.is_exact)
 
+        # The outbox's functions stop the generated migration, until the user follows PostgreSQL's hint.
+        self.assertRaisesRegex(RuntimeError, "other objects depend on it", self.shell, "alembic upgrade head")
+        self.edit("migrations/versions/*_.py", r"op\.drop_table\('(\w+)'\)", r"op.execute('DROP TABLE \1 CASCADE')")
         self.shell("alembic upgrade head")
         self.assertRaisesRegex(RuntimeError, "Recover from a dropped table", self.db.migrate)
         self.append_orders()
