@@ -42,16 +42,19 @@ usage() {
     echo "  --evict-leader   also evict the leader of the default Writer, once per round"
 }
 
+refuse() { say "error: $*" && usage >&2 && exit 2; }
+
 parse_arguments() {
     local number='^[1-9][0-9]{0,4}$'
     while (($# > 0)); do
         case $1 in
         --minutes) minutes=${2:-} && shift ;;
+        --minutes=*) minutes=${1#*=} ;;
         --evict-leader) should_evict=true ;;
         --help) usage && exit 0 ;;
-        *) usage >&2 && exit 2 ;;
+        *) refuse "unknown argument $1" ;;
         esac
-        [[ $minutes =~ $number ]] || { usage >&2 && exit 2; }
+        [[ $minutes =~ $number ]] || refuse "invalid number of minutes \"$minutes\""
         shift
     done
 }
@@ -437,7 +440,7 @@ print_statistics() {
         $1 == "latency" { i = ++size[$2]; value[$2, i] = $3 + 0; count[$2, i] = $4; total[$2] += $4 }
         END {
             printf "Records:     %.0f checked, %.0f timed\n\n", checked, timed
-            row("", "append", "delivery")
+            row("Latency excludes the faults.", "append", "delivery")
             latencies("Latency, median", 0.5)
             latencies("Latency, 99th percentile", 0.99)
             latencies("Latency, maximum", 1)

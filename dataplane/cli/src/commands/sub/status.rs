@@ -8,7 +8,9 @@ use super::model::{Skip, StreamProgress, Subscription, Summary, token};
 use crate::backend::BackendArgs;
 use crate::cluster::Cluster;
 use crate::connection::WriterTarget;
-use crate::output::{Output, escape_for_terminal, format_table, format_time, pluralize};
+use crate::output::{
+    Output, OutputFormat, escape_for_terminal, format_table, format_time, pluralize, print_notice,
+};
 
 /// The largest number of rows that a Writer returns for one subscription.
 pub(super) const STREAM_ROWS_MAX: u32 = 1000;
@@ -93,10 +95,9 @@ pub(super) async fn list(
     backend: BackendArgs,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let all = SubscriptionClient::open(backend)
-        .await?
-        .summaries(args.all_namespaces)
-        .await?;
+    let mut client = SubscriptionClient::open(backend).await?;
+    let all = client.summaries(args.all_namespaces).await?;
+    note_delay(&client, all.len(), output);
     output.print_all(summary_table(&all), all.iter().map(summary_json))
 }
 
@@ -116,7 +117,16 @@ pub(super) async fn status(
         None => client.list(all_namespaces, max_rows).await?,
     };
     let blocks: Vec<_> = all.iter().map(status_lines).collect();
+    note_delay(&client, all.len(), output);
     output.print_all(blocks.join(&String::new()), all.iter().map(status_json))
+}
+
+/// The status of a Subscription object does not say when its numbers were measured.
+fn note_delay(client: &SubscriptionClient, subscription_count: usize, output: &Output) {
+    let is_current = matches!(client, SubscriptionClient::Writer(..));
+    if !is_current && subscription_count > 0 && output.format() == OutputFormat::Text {
+        print_notice("note: these numbers are from the operator, and can be 30 s old or more");
+    }
 }
 
 /// Returns the JSON output of `pyramid sub status`, for the console.

@@ -19,6 +19,14 @@ fn sub(cluster: &TestCluster, arguments: &str) -> CommandOutput {
     run(cluster.command(&["sub"]).args(arguments.split(' ')))
 }
 
+/// Runs a command that shows numbers from the operator, and returns its standard output.
+fn delayed_text(cluster: &TestCluster, arguments: &str) -> String {
+    let output = sub(cluster, arguments);
+    let note = "note: these numbers are from the operator, and can be 30 s old or more\n";
+    assert_eq!((output.code, &*output.stderr), (Some(0), note));
+    output.stdout
+}
+
 fn api(cluster: &TestCluster) -> Api<Subscription> {
     Api::namespaced(cluster.client.clone(), cluster.namespace)
 }
@@ -140,13 +148,13 @@ SUBSCRIPTION        STATE      STREAMS  PUSHERS      LAG  LAG-TIME
 pyramid-system/new  NOT_READY  unknown  unknown  unknown   unknown
 shop/projector      HALTED           3        1        2     1m30s
 ";
-    assert_eq!(sub(cluster, "ls -A").ok(), expected);
-    let text = sub(cluster, "status -A").ok();
+    assert_eq!(delayed_text(cluster, "ls -A"), expected);
+    let text = delayed_text(cluster, "status -A");
     assert!(
         text.contains("no such item") && !text.contains('\x1b'),
         "{text:?}"
     );
-    let text = sub(cluster, "status pyramid-system/new").ok();
+    let text = delayed_text(cluster, "status pyramid-system/new");
     assert!(
         text.ends_with("the operator has not reconciled the Subscription yet\n"),
         "{text}"
