@@ -36,7 +36,8 @@ mkdir -p "$scratch/target/debug" "$scratch/output"
     cd "$source_dir"
     # `--examples` builds nothing more. It enables the features that tests enable in `make build`, so that
     # the copied dependencies match.
-    CARGO_TARGET_DIR=$scratch/target CARGO_INCREMENTAL=0 $cargo build --workspace --locked --examples \
+    CARGO_TARGET_DIR=$scratch/target CARGO_BUILD_BUILD_DIR=$scratch/target CARGO_INCREMENTAL=0 \
+        $cargo build --workspace --locked --examples \
         --bin pyramid-operator --bin pyramid-writer --bin pyramid-pusher --bin pyramid --bin orders
     e2e/tools/cluster/images.sh "$scratch/target/debug" "$scratch/output/images" \
         pyramid-operator pyramid-writer pyramid-pusher pyramid-orders
