@@ -131,7 +131,8 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
     shop.wait_condition(SUBSCRIPTION, "Stalled", "True/RefNotPermitted", add)
         .await?;
     let known = bootstrap(&shop).await?;
-    let is_hidden = known["subscriptions"]["orders-projector"].is_null()
+    // The entry itself only lets a Pod probe its handler.
+    let is_hidden = known["subscriptions"]["orders-projector"]["writer"].is_null()
         && known["streams"]["elsewhere/*"].is_null();
     ensure!(
         is_hidden,
