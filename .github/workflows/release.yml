@@ -129,6 +129,16 @@ jobs:
           : "${PASSWORD:?set the secret REGISTRY_PASSWORD of the repository}"
           buildah login --username "$USERNAME" --password-stdin "${REGISTRY%%/*}" <<<"$PASSWORD"
           .tools/helm registry login --username "$USERNAME" --password-stdin "${REGISTRY%%/*}" <<<"$PASSWORD"
+      # A second build has other digests, which the release's signature does not cover.
+      - name: Refuse to replace a published version
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          released=$(gh release list --repo "$GITHUB_REPOSITORY" --limit 1000 --json tagName --jq '.[].tagName')
+          if grep -qxF "$TAG" <<<"$released"; then
+            echo "$TAG is already released; run only the failed jobs again, or push a new tag" >&2
+            exit 1
+          fi
       - run: make release-push
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:

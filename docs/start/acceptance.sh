@@ -128,6 +128,13 @@ version() {
     if [[ $1 =~ $pattern ]]; then echo "${BASH_REMATCH[1]}"; else echo unknown; fi
 }
 
+# Prints the version in an image's tag. A digest has none, and the address of a registry can look like one.
+image_version() {
+    local name=${1%@*}
+    name=${name##*/}
+    version "${name#*:}"
+}
+
 inspect_cluster() {
     local operator secrets
     output=$(cluster get --raw /version) || conclude INCOMPLETE "the cluster does not respond"
@@ -145,7 +152,7 @@ inspect_cluster() {
     *:*) image=${operator%/*}/pyramid-orders:${operator##*:} ;;
     *) image=${operator%/*}/pyramid-orders:$chart_version ;;
     esac
-    versions="chart $(version "$chart_version"), operator $(version "${operator##*:}")"
+    versions="chart $(version "$chart_version"), operator $(image_version "$operator")"
 
     # OpenShift refuses a fixed group, and assigns one itself.
     output=$(cluster get --raw /apis) || conclude INCOMPLETE "the cluster does not respond"
@@ -202,7 +209,7 @@ inspect_writer() {
     must "the Writer cannot be read" capture get_writer \
         '{.spec.replicas}|{.spec.objectStore.provider}|{.spec.objectStore.endpoint}|{.status.members[0].image}|{.spec.storage.storageClassName}'
     IFS='|' read -r replicas provider endpoint writer_image storage_class <<<"$output"
-    versions="$versions, Writer $(version "${writer_image##*:}")"
+    versions="$versions, Writer $(image_version "$writer_image")"
     writer_summary="replicas: $replicas, object store: $provider${endpoint:+ with a custom endpoint}"
     if $should_evict && ((replicas < 3)); then
         conclude INCOMPLETE "--evict-leader needs a Writer with at least three replicas"
@@ -249,7 +256,7 @@ spec:
     must "the consumer did not start, or cannot reach the Writer" is_ready pod/consumer-0
     must "the consumer cannot be read" capture own get pod/consumer-0 --output \
         'jsonpath={.spec.initContainers[?(@.name=="pyramid-pusher")].image}'
-    versions="$versions, pusher $(version "${output##*:}")"
+    versions="$versions, pusher $(image_version "$output")"
 }
 
 # The producer ends by itself, so little is left running if this script is killed.
@@ -281,12 +288,21 @@ is_producer_running() {
     ((status == 1))
 }
 
+# Adds lines of a producer's log to `acknowledgements`. If the Writer loses its last orders, a producer
+# that replaces another one appends them again, and only their second acknowledgement shows the loss.
+note_acknowledgements() {
+    acknowledgements=$(printf '%s\n' "$acknowledgements" "$1" | awk '
+        /^[0-9]+ [0-9]+ [0-9]+$/ { if (!($1 in line)) print; else if (line[$1] != $0) exit 1; line[$1] = $0 }') ||
+        conclude FAIL "records of round $round were acknowledged, lost, and appended again"
+}
+
 # Tests whether the order with this number is acknowledged. The result is unknown while the producer
 # does not run.
 is_acknowledged() {
     local log
     is_producer_done && return 0
     log=$(own logs "job/$job" --container orders --tail=5) || return 2
+    note_acknowledgements "$log"
     awk -v wanted="$1" '/^[0-9]+ / && $1 >= wanted { found = 1 } END { exit !found }' <<<"$log"
 }
 
@@ -307,6 +323,7 @@ finish_producer() {
         expect "$step_seconds_max" "every append is acknowledged" is_acknowledged "$count"
         must "the producer's log cannot be read" capture producer_log
         log=$output
+        note_acknowledgements "$log"
         [[ $log != *"\"orders\":$count"[,\}]* ]] || return 0
     done
     conclude INCOMPLETE "three producers in a row were stopped early"
@@ -319,13 +336,17 @@ restart_consumer() {
     if is_producer_running; then consumer_restarts=$((consumer_restarts + 1)); fi
 }
 
+has_other_leader() {
+    capture get_writer '{.status.leader}' && [[ -n $output && $output != "$leader" ]]
+}
+
 # An eviction, unlike a deletion, respects the Writer's disruption budget.
 evict_leader() {
     if is_writer_healthy && [ "$progress" = Stable ] && ((replicas >= 3)) &&
         cluster create --raw "/api/v1/namespaces/$writer_namespace/pods/$leader/eviction" --filename - >/dev/null \
             <<<"{\"apiVersion\": \"policy/v1\", \"kind\": \"Eviction\", \"metadata\": {\"name\": \"$leader\"}}"; then
         phase=eviction
-        if is_producer_running; then evictions=$((evictions + 1)); fi
+        if is_producer_running && poll "$patience_seconds" has_other_leader; then evictions=$((evictions + 1)); fi
     else
         say "The leader stays in this round, because the Writer is changing or the eviction was refused. $(cat "$errors")"
     fi
@@ -391,6 +412,7 @@ run_step() {
     count=$1
     halfway=$((count - step_orders / 2))
     phase=calm
+    acknowledgements=
     start_producer
     expect "$step_seconds_max" "every append is acknowledged" is_acknowledged "$halfway"
     "$2"

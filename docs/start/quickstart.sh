@@ -128,6 +128,7 @@ install_pyramid() {
     ensure secret generic bucket --namespace pyramid-system \
         --from-literal=accessKeyId=pyramid --from-literal=secretAccessKey=pyramid-secret
     helm upgrade --install pyramid "${chart[@]}" --namespace pyramid-system --hide-notes --wait "$timeout" \
+        --reuse-values \
         --set defaultWriter.spec.objectStore.bucket=pyramid \
         --set defaultWriter.spec.objectStore.endpoint=http://s3.pyramid-s3.svc:8333 \
         --set defaultWriter.spec.objectStore.credentialsSecretRef.name=bucket
@@ -150,16 +151,20 @@ deploy_application() {
     shop wait --for=condition=Complete job/orders-append "$timeout"
 }
 
+# The number of orders must rise, because the database may still have those of an earlier run.
 wait_for_orders() {
-    local orders deadline=$((SECONDS + timeout_seconds))
-    until
-        orders=$(shop exec deployment/orders-projector --container orders -- \
-            /orders check --database /data/orders.db 2>&1) && [[ $orders == *'"numbered":'[1-9]* ]]
-    do
-        ((SECONDS < deadline)) || fail "the consumer has no order of the producer: $orders"
+    local orders before='' pattern='"numbered":([0-9]+)' deadline=$((SECONDS + timeout_seconds))
+    while :; do
+        if orders=$(shop exec deployment/orders-projector --container orders -- \
+            /orders check --database /data/orders.db 2>&1) && [[ $orders =~ $pattern ]]; then
+            if [ -n "$before" ] && ((BASH_REMATCH[1] > before)); then break; fi
+            before=${BASH_REMATCH[1]}
+        fi
+        ((SECONDS < deadline)) || fail "the consumer receives no orders from the producer: $orders"
         sleep 1
     done
     echo "$orders"
+    [[ $orders == *'"gapless":true'* ]] || fail "the consumer's orders have a gap"
 }
 
 finish() {

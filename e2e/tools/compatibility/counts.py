@@ -37,6 +37,15 @@ def count(root):
     }
 
 
+def unlisted_annotations(root):
+    """Unlike the other pages, that of the annotations is written by hand, so it could hide one."""
+    page = (root / names.SOURCES["annotations"]).read_text("utf-8")
+    listed = {name.split()[1] for name, _ in names.annotations(page)} | names.UNPROMISED_ANNOTATIONS
+    for name in re.findall(r'"(pyramid\.dev/[\w-]+)"', (root / "crds/src/annotation.rs").read_text("utf-8")):
+        if name not in listed:
+            yield f"annotations: {name} is not counted; add it to {names.SOURCES['annotations']}"
+
+
 def differences(counts, limits):
     for kind, number in counts.items():
         if number > limits[kind]:
@@ -48,10 +57,11 @@ def differences(counts, limits):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkout", type=Path, nargs="?", default=HERE.parents[2], help="count another checkout")
-    counts = count(parser.parse_args().checkout)
+    root = parser.parse_args().checkout
+    counts = count(root)
     print(", ".join(f"{number} {kind}" for kind, number in counts.items()) + f"; {sum(counts.values())} in all")
     limits = {kind: int(number) for kind, number in re.findall(r"(?m)^(\w+) (\d+)$", LIMITS.read_text("utf-8"))}
-    if found := list(differences(counts, limits)):
+    if found := [*unlisted_annotations(root), *differences(counts, limits)]:
         sys.exit("\n".join([*found, f"The limits are in {LIMITS.relative_to(HERE.parents[2])}."]))
 
 

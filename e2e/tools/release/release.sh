@@ -28,6 +28,9 @@ check_registry() {
 }
 
 check_tag() {
+    [[ $source_version =~ ^[0-9]+\.[0-9]+\.[0-9]+$ ]] ||
+        fail "Cargo.toml has the version $source_version, but a candidate is only a tag;" \
+            "unless another release is being built, restore the version in Cargo.toml and Cargo.lock"
     [[ $tag =~ ^v"$source_version"(-rc\.[1-9][0-9]*)?$ ]] ||
         fail "the tag is $tag, but Cargo.toml has $source_version;" \
             "tag v$source_version or a candidate such as v$source_version-rc.1, or change the version"
@@ -49,20 +52,19 @@ check() {
     echo "version $version, registry $REGISTRY"
 }
 
-# versioned FILE: prints Cargo.toml or Cargo.lock with the version of the tag. In the lock file, only
-# the workspace's crates have no source.
-versioned() {
-    OLD=$source_version NEW=$version perl -0777 -pe \
-        's/^version = "\Q$ENV{OLD}\E"\n(?!source = )/version = "$ENV{NEW}"\n/mg' "$1"
+# replace_version OLD NEW FILE...: changes Cargo.toml or Cargo.lock. In the lock file, only the
+# workspace's crates have no source.
+replace_version() {
+    OLD=$1 NEW=$2 perl -0777 -i -pe \
+        's/^version = "\Q$ENV{OLD}\E"\n(?!source = )/version = "$ENV{NEW}"\n/mg' "${@:3}"
 }
 
 # with_version COMMAND...: runs a build whose programs report the version of the tag.
 with_version() {
     if [ "$version" != "$source_version" ]; then
-        cp Cargo.toml Cargo.lock "$scratch"
-        trap 'cp "$scratch"/Cargo.* . && rm -rf "$scratch"' EXIT
-        versioned "$scratch/Cargo.toml" >Cargo.toml
-        versioned "$scratch/Cargo.lock" >Cargo.lock
+        # Restoring a copy would undo any edit during the build.
+        trap 'replace_version "$version" "$source_version" Cargo.toml Cargo.lock && rm -rf "$scratch"' EXIT
+        replace_version "$source_version" "$version" Cargo.toml Cargo.lock
     fi
     "$@"
 }
@@ -97,7 +99,8 @@ crds() {
 
 # sbom SYFT. A stripped Rust program does not name its crates, so the source is the lock file.
 sbom() {
-    versioned Cargo.lock >"$scratch/Cargo.lock"
+    cp Cargo.lock "$scratch"
+    replace_version "$source_version" "$version" "$scratch/Cargo.lock"
     SYFT_CHECK_FOR_APP_UPDATE=false SYFT_FILE_METADATA_SELECTION=none "$1" scan "dir:$scratch" --quiet \
         --source-name pyramid --source-version "$version" \
         --output "cyclonedx-json=$files/pyramid-$version.cdx.json"

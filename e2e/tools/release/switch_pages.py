@@ -41,8 +41,9 @@ $ REGISTRY={registry} VERSION={version}
 Download the archive for your system, which [the checksums]({url}/SHA256SUMS) list:
 
 ```console
-$ curl -fsSLO {url}/pyramid-{version}-linux-amd64.tar.gz
-$ tar -xzf pyramid-{version}-linux-amd64.tar.gz pyramid && sudo install pyramid /usr/local/bin
+$ system=$(uname -sm | tr 'A-Z ' 'a-z-' | sed 's/x86_64/amd64/; s/aarch64/arm64/')
+$ curl -fsSLO {url}/pyramid-{version}-$system.tar.gz
+$ tar -xzf pyramid-{version}-$system.tar.gz pyramid && sudo install pyramid /usr/local/bin
 ```
 """,
 }

@@ -1,4 +1,4 @@
-"""Tests the release scripts, the published quickstart and the conditions of the workflow. `make lint` runs it.
+"""Tests the release scripts, the scripts in the published archive and the conditions of the workflow. `make lint` runs it.
 
 It needs no build, registry or cluster. `make release-test` covers those.
 """
@@ -32,7 +32,7 @@ case "${0##*/} $*" in
 "kubectl get --raw /version") echo '"minor": "34",' ;;
 "kubectl get statefulset"*) echo "${WRITER_IMAGE:-}" ;;
 "kubectl apply -f -") cat ;;
-*"/orders check"*) echo '{"numbered":1}' ;;
+*"/orders check"*) echo "{\\"gapless\\":${GAPLESS:-true},\\"numbered\\":${NUMBERED:-$(grep -c '' "$CALLS")}}" ;;
 esac
 """
 
@@ -91,6 +91,16 @@ class Versions(ScriptTest):
         self.assertEqual(seen("Cargo.lock")["package"], expected)
         self.assertEqual((self.dir / "Cargo.lock").read_text(), lock)
         self.assertEqual((self.dir / "Cargo.toml").read_text(), (ROOT / "Cargo.toml").read_text())
+
+    def test_edit_during_a_build_is_kept(self):
+        self.copy("Cargo.toml", "Cargo.lock")
+        self.step("with_version", "sh", "-c", "echo '# edited' >>Cargo.toml", cwd=self.dir)
+        self.assertEqual((self.dir / "Cargo.toml").read_text(), (ROOT / "Cargo.toml").read_text() + "# edited\n")
+
+    def test_version_that_a_killed_build_has_left_is_refused(self):
+        self.copy("Cargo.toml", "Cargo.lock")
+        self.try_step("with_version", "sh", "-c", "kill -KILL $PPID", cwd=self.dir, TMPDIR=str(self.dir))
+        self.assertIn(f"has the version {CANDIDATE}, but a candidate is only a tag", self.try_step("check", cwd=self.dir).stderr)
 
     def test_all_images_of_the_chart_have_one_tag(self):
         self.step("chart")
@@ -154,13 +164,54 @@ class PublishedQuickstart(ScriptTest):
         self.assertIn("has no CLI for darwin-amd64", result.stderr)
         self.assertEqual((result.returncode, self.cli.exists()), (0, False))
 
+    def test_orders_of_an_earlier_run_or_with_a_gap_are_no_success(self):
+        self.assertIn("orders have a gap", self.quickstart(GAPLESS="false").stderr)
+        script = self.root / "docs/start/quickstart.sh"
+        script.write_text(script.read_text().replace("timeout_seconds=600", "timeout_seconds=2"))
+        result = self.quickstart(NUMBERED="7")
+        self.assertIn("the consumer receives no orders", result.stderr)
+        self.assertEqual(result.returncode, 1)
+
     def test_cluster_of_another_version_is_not_changed(self):
         result = self.quickstart(WRITER_IMAGE=f"localhost/pyramid-writer:{VERSION}")
         self.assertIn("the cluster runs another version", result.stderr)
         self.assertNotRegex(self.calls(), "helm|apply")
 
 
-class Workflow(unittest.TestCase):
+class Acceptance(unittest.TestCase):
+    """Covers what the cluster scenario `acceptance::` cannot plant."""
+
+    def call(self, commands):
+        functions = (ROOT / "docs/start/acceptance.sh").read_text().removesuffix('main "$@"\n')
+        return run("bash", "-c", f"{functions}\nerrors=/dev/null round=1 job=a acknowledgements=\n{commands}").stdout
+
+    def test_replaced_producer_cannot_hide_a_loss(self):
+        def result(later_log):
+            return self.call(f"""
+                trap 'echo "$result"' EXIT
+                count=3 step_seconds_max=0
+                is_producer_done() {{ false; }}
+                own() {{ printf '0 10 11\\n1 20 21\\n'; }}
+                is_acknowledged 1
+                is_producer_done() {{ true; }}
+                producer_log() {{ printf '{later_log}\\n{{"orders":3}}'; }}
+                finish_producer
+                result=PASS""")
+
+        self.assertEqual(result(r"0 10 11\n1 20 21\n2 30 31"), "PASS\n")
+        self.assertEqual(result("2 50 51"), "PASS\n")
+        self.assertEqual(result(r"1 40 41\n2 50 51"), "FAIL\n")
+
+    def test_version_has_no_part_of_an_address(self):
+        for image, expected in [
+            ("10.1.2.3:5000/pyramid-writer:0.1.0-rc.1-acme@sha256:12", "0.1.0-rc.1"),
+            ("10.1.2.3/pyramid-writer@sha256:12", "unknown"),
+            ("10.1.2.3/pyramid-writer", "unknown"),
+        ]:
+            self.assertEqual(self.call(f"image_version {image}"), f"{expected}\n")
+
+
+class Workflow(ScriptTest):
     JOBS = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
 
     def successful_jobs(self, tag, **outcomes):
@@ -183,6 +234,14 @@ class Workflow(unittest.TestCase):
     def test_candidate_skips_only_the_suites(self):
         self.assertEqual(self.successful_jobs("v0.1.0"), set(self.JOBS))
         self.assertEqual(self.successful_jobs("v0.1.0-rc.1"), set(self.JOBS) - {"suites"})
+
+    def test_released_tag_is_not_pushed_again(self):
+        scripts = [it.get("run") for it in self.JOBS["publish"]["steps"]]
+        guard = scripts[scripts.index("make release-push") - 1]
+        for gh, code in [("echo v0.1.0-rc.10", 0), ("echo v0.1.0-rc.1", 1), ("exit 4", 4)]:
+            write_program(self.dir / "gh", f"#!/bin/sh\n{gh}\n")
+            result = run("bash", "-ec", guard, PATH=f"{self.dir}:{os.environ['PATH']}", TAG="v0.1.0-rc.1")
+            self.assertEqual(result.returncode, code, gh)
 
     def test_failure_or_timeout_stops_all_later_steps(self):
         steps = ["publish", "sign", "published", "docs"]
