@@ -398,19 +398,19 @@ fn conditions_hold_across_failovers_and_recoveries() {
 /// Odd seeds have three replicas.
 #[test]
 fn erased_records_stay_erased_and_leave_no_byte() {
-    let search = SeedSearch::new(2);
-    let merges = search.run(|seed| {
+    SeedSearch::new(2).run(|seed| {
         let stats = erasure(seed)?;
         log_line(&format!("erasure, seed {seed}: {stats:?}"));
-        ensure!(stats.pages_max > 0 && stats.key_generation > 1, "too quiet");
+        ensure!(
+            stats.merges > 0 && stats.pages_max > 0 && stats.key_generation > 1,
+            "too quiet"
+        );
         ensure!(
             stats.located_reads > 0 && stats.erased_markers >= 20 && stats.counted_records > 0,
             "too quiet"
         );
-        Ok(stats.merges)
+        Ok(())
     });
-    let is_lively = merges.iter().any(|count| *count > 0);
-    assert!(is_lively || search.is_short(), "too quiet: no merge");
 }
 
 #[test]
