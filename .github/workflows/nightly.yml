@@ -17,6 +17,8 @@ env:
   CARGO_TERM_COLOR: always
   # By default, .ci/run keeps the tools outside of the checkout, where the cache would miss them.
   PYRAMID_TOOLS: ${{ github.workspace }}/.tools
+  # Each run draws new cases for the generated tests, and a rerun repeats them.
+  PROPTEST_RNG_SEED: ${{ github.run_id }}
 
 jobs:
   suite:

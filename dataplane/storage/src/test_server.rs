@@ -332,3 +332,9 @@ impl Certificate {
         Arc::new(config).into()
     }
 }
+
+/// Returns a name whose lookup fails at once in every network. A DNS label has at most 63 bytes
+/// (RFC 1035), so no query is sent.
+pub(crate) fn unresolvable_host() -> String {
+    format!("{}.invalid", "x".repeat(64))
+}

@@ -1,8 +1,44 @@
-//! `make check` skips a test binary only if none of its inputs has changed.
+//! `make check` hides the user's settings from a test binary, and skips the binary only if none of its
+//! inputs has changed.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
+
+#[test]
+fn settings_of_the_user_do_not_reach_a_test() {
+    let output = Command::new("bash")
+        .arg(crate::root().join("e2e/tools/run-if-changed.sh"))
+        .arg("printenv")
+        .env_clear()
+        .envs([
+            ("CI", "true"),
+            ("HOME", "/home/ann"),
+            ("PATH", "/usr/bin:/bin"),
+            ("PROPTEST_RNG_SEED", "7"),
+            ("AWS_PROFILE", "work"),
+            ("http_proxy", "http://proxy:3128"),
+            ("PYRAMID_OUTBOX_URL", "postgresql://localhost/shop"),
+        ])
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    // Some versions of bash always export these two.
+    let is_from_bash = |line: &&str| line.starts_with("_=") || line.starts_with("SHLVL=");
+    let mut variables: Vec<&str> = text.lines().filter(|it| !is_from_bash(it)).collect();
+    variables.sort_unstable();
+    assert_eq!(
+        variables,
+        [
+            "CARGO_HOME=/home/ann/.cargo",
+            "CI=true",
+            "HOME=/nonexistent",
+            "PATH=/usr/bin:/bin",
+            "PROPTEST_RNG_SEED=7",
+            "RUSTUP_HOME=/home/ann/.rustup",
+        ]
+    );
+}
 
 #[test]
 fn passed_test_reruns_after_each_kind_of_change() {
@@ -35,8 +71,11 @@ fn passed_test_reruns_after_each_kind_of_change() {
         (output.status.code(), output.stdout == b"ran\n")
     };
     let run = |script, variable| run_as("it-1", script, variable);
-    let script = "echo ran; exit ${PYRAMID_CODE:-0}";
-    assert_eq!(run(script, Some(("PYRAMID_CODE", "3"))), (Some(3), true));
+    let script = "echo ran; exit ${PYRAMID_WORKLOADS:-0}";
+    assert_eq!(
+        run(script, Some(("PYRAMID_WORKLOADS", "3"))),
+        (Some(3), true)
+    );
     let changes: [&dyn Fn(); 7] = [
         &|| {},
         &|| fs::write(at("golden"), "1").unwrap(),

@@ -10,6 +10,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use pyramid_protocol::SpiffeId;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::admin_client::AdminClient;
@@ -289,6 +291,11 @@ async fn disk_failure_stops_replica_and_loses_no_acked_record() {
     writer.stop().await;
 }
 
+fn send_sigterm(process_id: u32) {
+    let pid = Pid::from_raw(process_id.try_into().unwrap());
+    kill(pid, Signal::SIGTERM).unwrap();
+}
+
 /// Kills the process when the test ends, even if the test fails.
 pub(crate) struct KillOnDrop(pub(crate) Child);
 
@@ -306,17 +313,11 @@ async fn sigterm_shuts_down_cleanly() {
     let mut running = KillOnDrop(program(&dir, &[]).spawn().unwrap());
     let mut out = BufReader::new(running.0.stdout.take().unwrap());
     let mut err = running.0.stderr.take().unwrap();
-    let id = running.0.id().to_string();
+    let id = running.0.id();
     let ended = tokio::task::spawn_blocking(move || {
         let mut ready = String::new();
         out.read_line(&mut ready).unwrap();
-        assert!(
-            Command::new("kill")
-                .args(["-TERM", &id])
-                .status()
-                .unwrap()
-                .success()
-        );
+        send_sigterm(id);
         let code = running.0.wait().unwrap().code();
         let mut rest = String::new();
         let mut errors = String::new();
@@ -542,13 +543,7 @@ impl WriterPod {
 
     /// Sends SIGTERM, as Kubernetes does, and returns the exit code.
     async fn terminate(&mut self) -> Option<i32> {
-        let id = self.child.id().expect("the process is running").to_string();
-        let sent = tokio::process::Command::new("kill")
-            .args(["-TERM", &id])
-            .status()
-            .await
-            .unwrap();
-        assert!(sent.success());
+        send_sigterm(self.child.id().expect("the process is running"));
         let ended: io::Result<_> = timeout(DEADLINE, self.child.wait())
             .await
             .expect("the process exits in time");

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::{
     fetcher::Fetcher,
-    test_server::{CannedResponse, TestCa, TestServer},
+    test_server::{CannedResponse, TestCa, TestServer, unresolvable_host},
 };
 
 const SECRET: &str = "X-Amz-Signature=0123456789abcdef";
@@ -384,12 +384,13 @@ async fn refused_connection_is_unavailable() {
 
 #[tokio::test]
 async fn unresolvable_host_is_unavailable() {
-    let url = format!("http://no-such-name.invalid:9/b/a?{SECRET}");
+    let host = unresolvable_host();
+    let url = format!("http://{host}:9/b/a?{SECRET}");
     let error = read(&plain_http_fetcher(), &url, 0..10).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable { .. }), "{error:?}");
     assert_eq!(
         error_reason(&error),
-        "cannot resolve http://no-such-name.invalid:9; check the host name"
+        format!("cannot resolve http://{host}:9; check the host name")
     );
 }
 

@@ -15,7 +15,7 @@ use super::*;
 use crate::{
     object_store::{StoreOptions, StoreSettings},
     probe::check_access,
-    test_server::{CannedResponse, RecordedRequest, TestCa, TestServer},
+    test_server::{CannedResponse, RecordedRequest, TestCa, TestServer, unresolvable_host},
 };
 
 const ACCESS_KEY_ID: &str = "AKIATESTTESTTEST";
@@ -766,7 +766,7 @@ async fn unreachable_server_is_unavailable() {
         text(&refused).contains(&format!("connection refused by http://{address}")),
         "{refused}"
     );
-    let unknown = at("http://no-such-name.invalid:9".to_owned()).await;
+    let unknown = at(format!("http://{}:9", unresolvable_host())).await;
     assert!(matches!(&unknown, Error::Unavailable { .. }), "{unknown:?}");
     assert!(text(&unknown).contains("check the host name"), "{unknown}");
 }

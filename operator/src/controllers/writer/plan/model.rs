@@ -92,7 +92,6 @@ proptest! {
     // `PROPTEST_RNG_SEED` and `PROPTEST_CASES` search further.
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
-        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
         ..ProptestConfig::default()
     })]
 
