@@ -26,7 +26,7 @@ include e2e/tools/tools.mk
 include e2e/tools/release/release.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help demo-programs demo demo-ha check fmt lint rustdoc audit docs reference build programs images test-images \
+.PHONY: help demo-programs build-with-demo demo demo-ha check fmt lint rustdoc audit docs reference build programs images test-images \
 	examples examples-all generate test test-sim test-smoke test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
@@ -79,7 +79,7 @@ lint: tools docs $(PYTHON) ## before you push: run Clippy, and check compatibili
 
 # The suites that mostly wait for servers run beside those that only compute. The CLI's tests and the
 # crash tests need real time and much CPU, so they run alone.
-test: build examples generate api-tools ## before you close an issue: run the main suites, without a cluster
+test: build-with-demo examples generate api-tools ## before you close an issue: run the main suites, without a cluster
 	code=0; \
 	$(REFERENCE) --check || code=1; \
 	$(MAKE) --no-print-directory rustdoc || code=1; \
@@ -124,8 +124,13 @@ DEMO_CRATES := pyramid pyramid-client pyramid-pusher pyramid-state pyramid-stora
 DEMO_SELECTION := --no-default-features -p pyramid -p orders -p pyramid-test-features --features tokio/test-util
 
 demo-programs:
-	@echo "Compiling two programs: about 10 minutes on two slow cores the first time. The demo then takes seconds."
+	@echo "Compiling two programs: 3 to 10 minutes on two cores the first time. The demo then takes seconds."
 	$(CARGO) build --locked --bins $(DEMO_SELECTION) $(DEMO_CRATES:%=--config profile.dev.package.%.incremental=false)
+
+# The complete build replaces the demo's programs, so the tests of the first pages get a copy.
+build-with-demo: demo-programs
+	mkdir -p $(TARGET)/demo && cp -f $(TARGET)/debug/pyramid $(TARGET)/debug/orders $(TARGET)/demo
+	$(MAKE) --no-print-directory build
 
 # Tests start the programs of the same build, so that each crate is compiled once.
 build: ## build every program and every test, with debug checks
@@ -188,7 +193,7 @@ demo-ha: demo-programs ## send orders through three replicas while leaders are k
 test-sim: ## run the simulation of `make test`, with a quarter of its ordinary seeds
 	SEEDS=10 $(TEST) --test sim
 
-test-smoke: build examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt
+test-smoke: build-with-demo examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt
 	$(REFERENCE) --check
 	e2e/tools/run-listed.sh e2e/tests/smoke.txt $(TEST) --test api --test command --test process --test s3
 

@@ -5,6 +5,8 @@ network, with the programs in PATH.
 """
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -52,6 +54,15 @@ class TestCase(unittest.TestCase):
         result = self.run_command("pyramid", *arguments, **options)
         self.assertEqual(result.returncode, 0, result)
         return result.stdout
+
+    def demo_path(self):
+        """Returns a PATH with the programs of `make demo` in place of the complete ones."""
+        complete = Path(shutil.which("pyramid")).parent
+        demo = complete.with_name("demo")
+        self.assertTrue((demo / "pyramid").exists(), "build the demo's programs with `make build-with-demo`")
+        self.assertIn("this build lacks Kubernetes", self.run_command(demo / "pyramid", "--help").stdout)
+        others = [it for it in os.environ["PATH"].split(":") if it != str(complete)]
+        return ":".join([str(demo), str(Path(sys.executable).parent), *others])
 
     def reset_database(self, db):
         """Leaves only Pyramid's migration in a PostgreSQL database."""

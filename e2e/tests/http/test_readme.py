@@ -34,7 +34,7 @@ class Handler(TestCase):
 
     def migrate(self, url):
         command = re.search("`(pyramid sql .*?)`", README)[1]
-        self.run_command("bash", "-eo", "pipefail", "-c", command, env=os.environ | {"DATABASE_URL": url}, check=True)
+        self.run_command("bash", "-eo", "pipefail", "-c", command, env=os.environ | {"DATABASE_URL": url, "PATH": self.demo_path()}, check=True)
 
     def append_orders(self):
         """Appends a text and a binary order. Each amount is ten times the last, so no error can hide another."""

@@ -1,10 +1,12 @@
-"""Follows `docs/start/tutorial.md` in one shell: saves its programs, runs its commands and compares their output."""
+"""Follows `docs/start/tutorial.md` in one shell, with the programs of `make demo`.
+
+It saves the page's programs, runs its commands and compares their output.
+"""
 
 import os
 import re
 import signal
-import sys
-from pathlib import Path
+import socket
 from subprocess import PIPE
 from urllib.parse import urlsplit
 
@@ -23,11 +25,20 @@ def matches(expected, output):
 
 
 class Tutorial(TestCase):
-    def test_commands_print_what_the_page_shows(self):
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    def setUp(self):
+        super().setUp()
         server = urlsplit(os.environ["DATABASE_URL"])
-        env = os.environ | {"PATH": path, "PGHOST": server.hostname, "PGPORT": str(server.port), "PGUSER": server.username}
-        shell = self.start("bash", "-eu", stdin=PIPE, stdout=PIPE, text=True, env=env, start_new_session=True)
+        self.env = os.environ | {"PATH": self.demo_path(), "PGHOST": server.hostname, "PGPORT": str(server.port), "PGUSER": server.username}
+
+    def test_server_that_cannot_start_shows_its_error(self):
+        steps = [text for _, _, text, _ in BLOCK.findall(STEPS) if text.startswith("start")]
+        with socket.create_server(("127.0.0.1", 7400)):
+            output = self.run_command("bash", "-c", "".join(steps[:3]), env=self.env).stdout
+        self.assertRegex(output, "(?s)error: .*127.0.0.1:7400.*can't open file .*billing.py")
+        self.assertNotRegex(STEPS.replace(steps[0], ""), "(?m)&$", "start each server with the function")
+
+    def test_commands_print_what_the_page_shows(self):
+        shell = self.start("bash", "-eu", stdin=PIPE, stdout=PIPE, text=True, env=self.env, start_new_session=True)
         self.addCleanup(os.killpg, shell.pid, signal.SIGKILL)
 
         def run(commands):

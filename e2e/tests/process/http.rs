@@ -73,6 +73,13 @@ async fn wrong_handlers_fail_the_conformance_test() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn local_page_works_as_documented() {
+    if network::isolate().await.unwrap() {
+        run_python("test_local", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tutorial_works_as_documented() {
     if network::isolate().await.unwrap() {
         let dir = TestDir::new().unwrap();

@@ -174,6 +174,65 @@ fn procedures_do_not_link_to_internals() {
     assert_no_problems(&problems);
 }
 
+/// The anchor of the section that says how to get the complete CLI.
+const COMPLETE_CLI: &str = "#get-the-cli)";
+
+/// The starts of the arguments that the CLI of `make demo` refuses.
+const COMPLETE_CLI_ARGUMENTS: [&str; 11] = [
+    "--all-namespaces",
+    "--context",
+    "--kafka",
+    "--namespace",
+    "--service-account",
+    "-A",
+    "-n",
+    "az://",
+    "gs://",
+    "install-check",
+    "s3://",
+];
+
+/// Returns the index and the arguments of each `pyramid` command of a page.
+fn commands(page: &str) -> impl Iterator<Item = (usize, Vec<&str>)> {
+    let starts = page.match_indices("pyramid ").filter(|(index, _)| {
+        let before = page[..*index].trim_end_matches(' ');
+        before.ends_with(['`', '\n', '$', '|', '(', '&'])
+    });
+    starts.map(|(index, _)| {
+        let line = page[index..].split(['`', '\n', '|']).next().unwrap();
+        (index, line.split(' ').skip(1).collect())
+    })
+}
+
+fn needs_complete_cli(page: &str) -> bool {
+    let is_refused = |arguments: &[&str]| {
+        let is_missing = |word: &&str| COMPLETE_CLI_ARGUMENTS.iter().any(|it| word.starts_with(it));
+        arguments.iter().any(is_missing) || (arguments[0] == "dev" && arguments.contains(&"-f"))
+    };
+    // On a cluster, a command without any of these arguments uses the kubeconfig.
+    let is_for_cluster = page.contains("kubectl ") || page.contains("helm ");
+    commands(page).any(|(_, arguments)| is_for_cluster || is_refused(&arguments))
+}
+
+#[test]
+fn page_asks_for_the_complete_cli_before_a_command() {
+    let files = checkout();
+    let pages: Vec<_> = files
+        .iter()
+        .filter(|file| PROCEDURES.iter().any(|it| file.path.starts_with(it)))
+        .filter(|file| file.has_extension(&["md"]) && needs_complete_cli(file.text()))
+        .collect();
+    let problems = pages.iter().filter_map(|page| {
+        // The title and the first paragraph may name a command.
+        let body = page.text().splitn(3, "\n\n").nth(2)?;
+        let (first, _) = commands(body).next()?;
+        let is_announced = body[..first].contains(COMPLETE_CLI);
+        (!is_announced).then(|| format!("{}: link to the complete CLI first", page.path))
+    });
+    assert_no_problems(&problems.collect::<Vec<_>>());
+    assert!(pages.len() > 20, "{} pages need it", pages.len());
+}
+
 #[test]
 fn rotation_installs_no_key_if_its_file_is_missing() {
     let guide = include_str!("../../../docs/guides/rotate-keys.md");
