@@ -177,6 +177,9 @@ impl ErasureSimulation {
         Box::pin(self.run_steps())
             .await
             .context("the first epoch")?;
+        Box::pin(self.append_until_compacted())
+            .await
+            .context("a merge and an index page")?;
 
         let epoch = Box::pin(self.recover(true))
             .await
@@ -223,6 +226,26 @@ impl ErasureSimulation {
             self.count_compaction()?;
         }
         Ok(())
+    }
+
+    /// Ships small chunks until some are merged and the index has a page. The random steps need not
+    /// cause either, because a rotation or a large chunk ends a run of chunks that could be merged.
+    async fn append_until_compacted(&mut self) -> anyhow::Result<()> {
+        let merges = self.stats.merges;
+        let end = Instant::now() + WAIT_TIMEOUT;
+        while self.stats.merges == merges || self.stats.pages_max == 0 {
+            ensure!(Instant::now() < end, "only {:?}", self.stats);
+            self.wait_until_shipped().await?;
+            let offset = self.stream.next_offset();
+            self.chunk_starts.push(offset);
+            // A large chunk is never merged, so it brings the next page closer.
+            let is_large = self.stats.merges > merges;
+            let persons = [offset / RECORDS_PER_PERSON; 2];
+            self.stream.append(&persons, is_large).await?;
+            self.wait_until_shipped().await?;
+            self.count_compaction()?;
+        }
+        self.check_reads().await
     }
 
     async fn take_step(&mut self, step: ErasureStep, person_count: u64) -> anyhow::Result<()> {

@@ -199,12 +199,31 @@ impl RegionSimulation {
             self.declare(index, Vec::new()).await?;
         }
         self.active_mut().pusher.ensure_started()?;
+        // The abandoned failover erases one of these records in each history.
+        self.erasures.lock().spared_count = if self.replication.is_some() { 2 } else { 0 };
         self.expect_archiving().await?;
+        self.repeat_an_event().await?;
         for (done, incident) in incidents.iter().enumerate() {
             let outlasted = Box::pin(self.outlast(*incident)).await;
             outlasted.with_context(|| format!("{incident:?} after {:?}", &incidents[..done]))?;
         }
         Box::pin(self.finish()).await.context("in the end")
+    }
+
+    /// Kills the pusher right after a 2xx, until it has lost one. That leaves at least two records.
+    async fn repeat_an_event(&mut self) -> anyhow::Result<()> {
+        self.start_producer(self.active);
+        let end = Instant::now() + WAIT_TIMEOUT;
+        while !self.endpoint.lock().has_repeats {
+            ensure!(Instant::now() < end, "no kill has repeated an event");
+            let count = self.endpoint.lock().acknowledged;
+            self.wait_for("the endpoint acknowledges an event", |run| {
+                Ok(run.endpoint.lock().acknowledged > count)
+            })
+            .await?;
+            self.active_mut().pusher.start()?;
+        }
+        self.expect_archiving().await
     }
 
     async fn finish(&mut self) -> anyhow::Result<()> {
@@ -481,7 +500,8 @@ impl RegionSimulation {
     async fn abandon_failover(&mut self) -> anyhow::Result<()> {
         let first = self.active;
         let second = self.other();
-        // Only the first region's own bucket has this erasure.
+        // Only the first region's own bucket has these erasures.
+        self.erase(Selector::Spared).await?;
         self.erase(Selector::Offsets).await?;
         self.active_mut().lose_power();
         self.replication.iter().for_each(BucketReplication::block);
@@ -493,6 +513,7 @@ impl RegionSimulation {
         self.end_halts().await?;
         self.expect_archiving().await?;
         self.check_consumers().await.context("after the failover")?;
+        self.erase(Selector::Spared).await?;
         self.erase(Selector::Key).await?;
         self.active_mut().pusher.kill();
         let applied_end = end_of(&self.active().state()?, ORDERS);

@@ -29,7 +29,7 @@ pub(super) struct RegionEndpoint {
     events: BTreeMap<u64, ReceivedEvent>,
     ids: BTreeSet<String>,
     /// The number of records with a 2xx.
-    acknowledged: usize,
+    pub(super) acknowledged: usize,
     /// Whether a record was posted again after its 2xx.
     pub(super) has_repeats: bool,
     rng: StdRng,

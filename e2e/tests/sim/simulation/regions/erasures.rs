@@ -34,6 +34,8 @@ pub(super) enum Selector {
     Offsets,
     /// The last record, which may be neither archived nor delivered.
     Newest,
+    /// The last of the spared records.
+    Spared,
 }
 
 #[derive(Debug)]
@@ -58,6 +60,9 @@ pub(super) struct KnownLog {
 pub(super) struct Erasures {
     requests: Vec<Erasure>,
     recoveries: Vec<KnownLog>,
+    /// The number of records at the start of the stream that only [`Selector::Spared`] selects. Random
+    /// erasures could otherwise leave no readable record that two histories share.
+    pub(super) spared_count: u64,
 }
 
 impl Erasures {
@@ -185,13 +190,22 @@ pub(super) async fn erase(
         !erased.iter().any(|offset| records.contains_key(offset)),
         "one of the erased offsets {erased:?} is readable"
     );
+    let spared_count = erasures.lock().spared_count;
+    let spared = records.range(..spared_count).count();
     let index = match selector {
-        _ if records.is_empty() => return Ok(()),
-        Selector::Key | Selector::Offsets => rng.random_range(0..records.len()),
+        Selector::Spared => {
+            erasures.lock().spared_count -= 1;
+            spared.checked_sub(1).context("no record is spared")?
+        }
+        _ if records.len() == spared => return Ok(()),
+        Selector::Key | Selector::Offsets => rng.random_range(spared..records.len()),
         Selector::Newest => records.len() - 1,
     };
     let (&base_offset, &number) = records.iter().nth(index).unwrap();
     let key = record_key(number);
+    let mut spared_keys = records.values().take(spared).map(|it| record_key(*it));
+    let is_by_key =
+        matches!(selector, Selector::Key) && !key.is_empty() && spared_keys.all(|it| it != key);
     let end = rows.len() as u64;
     let mut request = EraseRequest {
         stream: ORDERS.to_owned(),
@@ -202,11 +216,12 @@ pub(super) async fn erase(
         }),
         ..EraseRequest::default()
     };
-    if matches!(selector, Selector::Key) && !key.is_empty() {
+    if is_by_key {
         records.retain(|_, number| record_key(*number) == key);
         request.keys.push(key.into());
     } else {
-        let next_offset = end.min(base_offset + 2);
+        let len = if index < spared { 1 } else { 2 };
+        let next_offset = end.min(base_offset + len);
         records.retain(|offset, _| (base_offset..next_offset).contains(offset));
         request.ranges.push(OffsetRange {
             base_offset,
