@@ -7,6 +7,8 @@ SHARE_TEST_BUILD := --features tokio/test-util
 # The targets that have unit tests. `--bins` would also link a test program for each other program.
 UNIT_TESTS := --lib --bin orders --bin pyramid --bin pyramid-pusher
 TEST := $(CARGO) test --workspace --locked --no-fail-fast
+CRATE_TEST := $(TEST) --config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/tools/run-if-changed.sh"]'
+SLOW_TESTS = $(shell grep '^[a-z]' e2e/tests/slow.txt)
 
 # Published programs are static, so that an image needs nothing else. ARCH is amd64 or arm64.
 HOST_ARCH := $(if $(filter aarch64 arm64,$(shell uname -m)),arm64,amd64)
@@ -27,7 +29,7 @@ include e2e/tools/release/release.mk
 
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs build-with-demo demo demo-ha check fmt lint rustdoc audit docs reference build programs images test-images \
-	examples examples-all generate test test-sim test-smoke test-crates test-servers test-cli test-processes \
+	examples examples-all generate test test-slow test-sim test-smoke test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
 	bench bench-publish bench-kafka-port bench-failover bench-handover bench-history bench-soak bench-operator
@@ -49,12 +51,14 @@ demo: demo-programs ## see the product: send 40,000 orders to a sample applicati
 		'  pyramid stream read orders' '' \
 		'`make demo-ha` shows a failover, and docs/start/tutorial.md adds your own consumer.'
 
-# The skipped tests need SeaweedFS, root, /proc or a short TMPDIR. `make test` runs more WAL workloads.
-check: ## after each change: check the format, and run the affected unit and crate tests; TESTS=NAME selects some
-	$(CARGO) fmt --all --check
-	PYRAMID_WORKLOADS=10 $(CARGO) test --workspace --locked $(UNIT_TESTS) --test it --test repo \
-		--config 'target."cfg(unix)".runner=["$(CURDIR)/e2e/tools/run-if-changed.sh"]' -- \
-		--skip seaweed:: --skip fault_proxy:: --skip volume:: --skip cluster::layout:: --skip cluster::unit:: $(TESTS)
+# The first five groups need SeaweedFS, root, /proc or a short TMPDIR. `make test` runs more WAL workloads.
+check: SKIPPED = seaweed:: fault_proxy:: volume:: cluster::layout:: cluster::unit:: $(if $(TESTS),,$(SLOW_TESTS))
+check: ## after each change: check the format, and run the affected unit and crate tests; TESTS=NAME selects some, also slow ones
+	@code=0 format=; \
+	$(CARGO) fmt --all --check || { code=1; format='run `make fmt` to fix the format'; }; \
+	PYRAMID_WORKLOADS=10 $(CRATE_TEST) $(UNIT_TESTS) --test it --test repo -- $(SKIPPED:%=--skip %) $(TESTS) || code=1; \
+	[ -z "$$format" ] || echo "$$format" >&2; \
+	exit $$code
 
 lint: tools docs $(PYTHON) ## before you push: run Clippy, and check compatibility, documentation, workflows and dependencies
 	.tools/buf lint dataplane/protocol/proto
@@ -189,6 +193,9 @@ generate: tools $(TS_PROTO) ## generate code with protoc and with buf for Python
 
 demo-ha: demo-programs ## send orders through three replicas while leaders are killed and a disk is wiped, and check the result
 	docs/examples/orders/demo-ha.sh
+
+test-slow: ## run the Writer's slow tests, which `make check` leaves out
+	@$(CRATE_TEST) --test it -- $(SLOW_TESTS)
 
 test-sim: ## run the simulation of `make test`, with a quarter of its ordinary seeds
 	SEEDS=10 $(TEST) --test sim

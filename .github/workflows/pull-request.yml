@@ -18,7 +18,7 @@ env:
 
 jobs:
   check:
-    name: make check test-sim
+    name: make check test-slow test-sim
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -30,7 +30,7 @@ jobs:
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       # Only Rust is installed so far, which is all that a contributor needs for this step.
-      - run: make check
+      - run: make check test-slow
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends faketime
       - run: make test-sim
 

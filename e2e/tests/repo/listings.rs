@@ -174,3 +174,23 @@ fn every_event_is_documented() {
     let count = first_column(file_text(&files, CONDITIONS_DOC), "## Events").len();
     assert!(count > 15, "{count} events are explained");
 }
+
+/// A renamed test would return to `make check` unnoticed.
+#[test]
+fn slow_tests_exist() {
+    let files = checkout();
+    let functions = functions(&files);
+    let lines = file_text(&files, "e2e/tests/slow.txt").lines();
+    let names: Vec<_> = lines.filter(|it| it.contains("::")).collect();
+    for name in &names {
+        let (module, function) = name.rsplit_once("::").unwrap();
+        let path = format!("dataplane/writer/tests/it/{}.rs", module.replace("::", "/"));
+        let has_path = |file: &RepoFile| file.path == path;
+        let exists = match functions.get(function) {
+            Some(defining) => defining.iter().copied().any(has_path),
+            None => function.is_empty() && files.iter().any(has_path),
+        };
+        assert!(exists, "e2e/tests/slow.txt lists {name}, which is gone");
+    }
+    assert!(!names.is_empty());
+}
