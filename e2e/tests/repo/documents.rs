@@ -219,8 +219,9 @@ fn page_asks_for_the_complete_cli_before_a_command() {
     let files = checkout();
     let pages: Vec<_> = files
         .iter()
+        .filter(|file| file.path.starts_with("docs/") && file.has_extension(&["md"]))
         .filter(|file| PROCEDURES.iter().any(|it| file.path.starts_with(it)))
-        .filter(|file| file.has_extension(&["md"]) && needs_complete_cli(file.text()))
+        .filter(|file| needs_complete_cli(file.text()))
         .collect();
     let problems = pages.iter().filter_map(|page| {
         // The title and the first paragraph may name a command.
@@ -373,13 +374,19 @@ const METRICS_PAGE: &str = "docs/reference/metrics.md";
 /// The suffixes of a histogram's series.
 const HISTOGRAM_SUFFIXES: [&str; 3] = ["_bucket", "_sum", "_count"];
 
+/// The starts of names in Pyramid's SQL that look like metrics.
+const SQL_NAMES: [&str; 3] = [
+    "pyramid_create_table",
+    "pyramid_outbox_",
+    "pyramid_test_ticket",
+];
+
 /// Returns the words that look like metric names. Crate names have two parts, and metrics more.
-/// The outbox's tables and functions have more too.
 fn metric_names(text: &str) -> impl Iterator<Item = &str> {
     let is_of_name = |c: char| c.is_ascii_alphanumeric() || "_-./".contains(c);
     let words = text.split(move |c| !is_of_name(c));
     let names = words.filter(|word| word.starts_with("pyramid_") && word.matches('_').count() > 1);
-    let names = names.filter(|name| !name.starts_with("pyramid_outbox_"));
+    let names = names.filter(|name| !SQL_NAMES.iter().any(|it| name.starts_with(it)));
     names.map(|name| name.trim_end_matches(['.', '_']))
 }
 

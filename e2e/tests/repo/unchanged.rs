@@ -13,7 +13,7 @@ fn settings_of_the_user_do_not_reach_a_test() {
         .env_clear()
         .envs([
             ("CI", "true"),
-            ("HOME", "/home/ann"),
+            ("HOME", "/ann"),
             ("PATH", "/usr/bin:/bin"),
             ("PROPTEST_RNG_SEED", "7"),
             ("AWS_PROFILE", "work"),
@@ -30,12 +30,12 @@ fn settings_of_the_user_do_not_reach_a_test() {
     assert_eq!(
         variables,
         [
-            "CARGO_HOME=/home/ann/.cargo",
+            "CARGO_HOME=/ann/.cargo",
             "CI=true",
             "HOME=/nonexistent",
             "PATH=/usr/bin:/bin",
             "PROPTEST_RNG_SEED=7",
-            "RUSTUP_HOME=/home/ann/.rustup",
+            "RUSTUP_HOME=/ann/.rustup",
         ]
     );
 }
