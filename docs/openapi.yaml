@@ -132,14 +132,18 @@ webhooks:
     post:
       operationId: push
       summary: The pusher delivers the next records of one stream or shard to the application.
-      parameters: [{$ref: "#/components/parameters/Version"}]
+      parameters:
+        - {$ref: "#/components/parameters/Version"}
+        - {name: Pyramid-Ticket, in: header, required: true, schema: {type: string, maxLength: 4096}, description: A handler on PostgreSQL passes this opaque text to `pyramid_begin`.}
       requestBody:
         required: true
         content: {application/json: {schema: {$ref: "#/components/schemas/Push"}}}
       responses:
         "200":
-          description: The application has stored `positions` together with the effects of the records, and returns `next`.
-          content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}
+          description: The application has stored `positions` together with the effects of the records, and returns `next`. A handler on PostgreSQL instead returns the text of `pyramid_finish`, plain or as a JSON string, and never needs 409.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Stored"}}
+            text/plain: {schema: {type: string}}
         "409":
           description: The position under `cursor` is not `base`. Nothing has changed.
           content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}

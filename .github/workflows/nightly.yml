@@ -93,11 +93,12 @@ jobs:
       - name: Install ClickHouse
         if: matrix.id == 'clients'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends clickhouse-server
-      - name: Install the databases
+      - name: Install the databases, Rails and Laravel
         if: matrix.id == 'databases'
         run: >-
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
           postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables jq
+          ruby-rails ruby-pg puma php-cli php-pgsql php-laravel-framework
       - name: Install Chromium, HAProxy and SQLite
         if: matrix.id == 'test'
         run: sudo apt-get install --yes --no-install-recommends chromium haproxy sqlite3

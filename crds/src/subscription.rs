@@ -609,6 +609,9 @@ pub struct SubscriptionStatus {
     /// A Pod whose appends are failing, and why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub append_error: Option<String>,
+    /// A Pod whose PostgreSQL has an outdated revision of Pyramid's SQL, and how to upgrade it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sql_warning: Option<String>,
     /// The number of records that the application has not accepted yet, summed over all Streams.
     /// For each Stream, the Pod and the shard with the largest lag count. Without a pusher, the last
     /// reported position counts. Absent if it is unknown.

@@ -9,6 +9,7 @@
 #   fake-gcs-server, Azurite   a Go module and an npm package, which conda-forge lacks
 #   Kafka, Debezium, kafkajs   Maven artifacts and an npm package, for benchmarks and `make kafka-test`
 #   Flyway, goose, Prisma      Maven artifacts, a Go module and npm packages, for `make databases-test`
+#   Spring Boot, Express       Maven artifacts and npm packages, for `make databases-test`
 #   cargo-zigbuild, Zig        PyPI packages, which only cross builds need
 #
 # Each directory is named after its versions, so a new version is installed beside the old one.
@@ -22,12 +23,14 @@ AZURITE_VERSION := 3.35.0
 CLOUDEVENTS_CONFORMANCE_COMMIT := c5bcce28fa078aeef41e5b1998a7c01270d62d35
 CLOUDEVENTS_CONFORMANCE_URL := https://github.com/cloudevents/conformance
 DEBEZIUM_VERSION := 3.7.1.Final
+EXPRESS_VERSION := 5.3.0
 FAKE_GCS_VERSION := 1.56.1
 FLYWAY_VERSION := 11.8.2
 GOOSE_VERSION := 3.30.2
 KAFKA_VERSION := 4.4.0
 KAFKAJS_VERSION := 2.2.4
 NATS_VERSION := 2.15.1
+NODE_POSTGRES_VERSION := 8.23.1
 # Later versions download their schema engine from Prisma's own server. This one has it as WebAssembly.
 PRISMA_VERSION := 6.19.3
 PROMETHEUS_MODULE_VERSION := 0.316.0
@@ -59,6 +62,8 @@ KAFKAJS := $(PYRAMID_TOOLS)/kafkajs-$(KAFKAJS_VERSION)
 FLYWAY := $(PYRAMID_TOOLS)/flyway-$(FLYWAY_VERSION)
 GOOSE := $(PYRAMID_TOOLS)/goose-$(GOOSE_VERSION)/goose
 PRISMA := $(PYRAMID_TOOLS)/prisma-$(PRISMA_VERSION)
+SPRING := $(PYRAMID_TOOLS)/spring-$(call checksum,e2e/tools/spring/pom.xml)
+EXPRESS := $(PYRAMID_TOOLS)/express-$(EXPRESS_VERSION)-$(NODE_POSTGRES_VERSION)
 NATS_SERVER := $(PYRAMID_TOOLS)/nats-$(NATS_VERSION)/nats-server
 PROMETHEUS := $(PYRAMID_TOOLS)/prometheus-$(PROMETHEUS_MODULE_VERSION)
 TS_PROTO := $(PYRAMID_TOOLS)/ts-proto-$(TS_PROTO_VERSION)
@@ -91,11 +96,13 @@ api-tools: tools $(ETCD) $(HELM3)/installed ## also install etcd and Helm 3, for
 cluster-tools: cluster-packages api-tools $(COREDNS) $(KUBE_ROUTER) ## also build CoreDNS and kube-router, for the local cluster
 	$(call link,$(COREDNS) $(KUBE_ROUTER))
 
-migration-tools: $(PYTHON_ORMS) $(FLYWAY) $(GOOSE) $(PRISMA)
+migration-tools: $(PYTHON_ORMS) $(FLYWAY) $(GOOSE) $(PRISMA) $(SPRING) $(EXPRESS)
 	$(call link,$(GOOSE))
 	@ln -sfn $(PYTHON_ORMS) .tools/python-orms
 	@ln -sfn $(FLYWAY) .tools/flyway
 	@ln -sfn $(PRISMA) .tools/prisma
+	@ln -sfn $(SPRING) .tools/spring
+	@ln -sfn $(EXPRESS) .tools/express
 
 monitoring-tools: api-tools $(PROMETHEUS)
 	$(call link,$(PROMETHEUS)/*)
@@ -157,10 +164,12 @@ $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM):
 		org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=$@.part
 	mv $@.part $@
 
-$(FLYWAY):
+$(FLYWAY): PROJECT := --file e2e/tools/flyway/pom.xml -Dflyway.version=$(FLYWAY_VERSION)
+$(SPRING): PROJECT := --file e2e/tools/spring/pom.xml
+$(FLYWAY) $(SPRING):
 	$(require_maven)
 	rm -rf $@.part
-	mvn --batch-mode --quiet --file e2e/tools/flyway/pom.xml -Dflyway.version=$(FLYWAY_VERSION) \
+	mvn --batch-mode --quiet $(PROJECT) \
 		org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=$@.part
 	mv $@.part $@
 
@@ -182,7 +191,8 @@ $(FAKE_GCS):
 $(AZURITE): PACKAGE := azurite@$(AZURITE_VERSION)
 $(KAFKAJS): PACKAGE := kafkajs@$(KAFKAJS_VERSION)
 $(PRISMA): PACKAGE := prisma@$(PRISMA_VERSION) @prisma/adapter-pg@$(PRISMA_VERSION)
-$(AZURITE) $(KAFKAJS) $(PRISMA):
+$(EXPRESS): PACKAGE := express@$(EXPRESS_VERSION) pg@$(NODE_POSTGRES_VERSION)
+$(AZURITE) $(KAFKAJS) $(PRISMA) $(EXPRESS):
 	$(call require,npm,install Node.js from https://nodejs.org)
 	rm -rf $@.part
 	npm install --silent --no-audit --no-fund --ignore-scripts --prefix $@.part $(PACKAGE)

@@ -14,6 +14,7 @@ pub(crate) mod push_size;
 mod record_headers;
 mod refusal;
 pub(crate) mod store_pacer;
+pub(crate) mod ticket;
 
 use std::fmt;
 use std::str::FromStr;
@@ -24,6 +25,7 @@ use axum::http::Uri;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pyramid_client::Client;
+use pyramid_protocol::SqlRevisions;
 pub use pyramid_protocol::bootstrap::PushLimits;
 use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1 as pb;
@@ -37,6 +39,8 @@ use self::grpc::GrpcClient;
 pub use self::health_check::HealthCheck;
 use self::http::HttpClient;
 pub(crate) use self::refusal::SEND_TOKEN;
+use self::ticket::SqlResponse;
+use crate::application::negotiation::truncate_reason;
 use crate::application::push_size::{RequestLimit, records_that_fit};
 
 /// The default size limit of a push over HTTP, before it is converted to JSON.
@@ -59,6 +63,8 @@ pub struct Target {
     pub health_check: Option<HealthCheck>,
     /// The limits of the pushes.
     pub limits: PushLimits,
+    /// The revisions of Pyramid's SQL that the pusher expects in a handler's PostgreSQL.
+    pub sql_revisions: SqlRevisions,
 }
 
 /// A text is not a [`Target`].
@@ -77,6 +83,7 @@ impl Target {
             batch: false,
             health_check: None,
             limits: PushLimits::default(),
+            sql_revisions: SqlRevisions::BUILT_IN,
         }
     }
 
@@ -177,6 +184,9 @@ pub enum Error {
         message: String,
         advice: &'static str,
     },
+    /// The handler's database has a revision of Pyramid's SQL that is too old, and changed nothing.
+    #[error("the application at {address} cannot take pushes: {advice}")]
+    OutdatedSql { address: String, advice: String },
     /// A batch was corrupted in memory, and must be read again.
     #[error("the push is corrupt and was not sent")]
     Corrupt,
@@ -248,6 +258,7 @@ impl From<&Error> for PushFailure {
             Error::Timeout { .. } | Error::RequestTimeout { .. } => Self::Timeout,
             Error::Failed { .. }
             | Error::RecordFailed { .. }
+            | Error::OutdatedSql { .. }
             | Error::Corrupt
             | Error::NotReady { .. }
             | Error::Writer(_)
@@ -271,7 +282,11 @@ pub(crate) struct Oversized {
 /// A push that is ready to be sent with its transport.
 enum EncodedPush<'a> {
     Grpc(&'a GrpcClient, Box<pb::PushRequest>),
-    Http(&'a HttpClient, Bytes),
+    Http {
+        client: &'a HttpClient,
+        ticket: String,
+        body: Bytes,
+    },
 }
 
 impl EncodedPush<'_> {
@@ -279,7 +294,7 @@ impl EncodedPush<'_> {
     fn len(&self) -> usize {
         match self {
             Self::Grpc(_, request) => prost::Message::encoded_len(request),
-            Self::Http(_, body) => body.len(),
+            Self::Http { body, .. } => body.len(),
         }
     }
 }
@@ -297,6 +312,8 @@ pub struct ApplicationClient {
     turns: Option<Arc<Semaphore>>,
     /// The Writer that has the positions, if the subscription is at-least-once.
     writer: Option<Client>,
+    /// The revision of Pyramid's SQL in the handler's last response, if it had one.
+    sql_revision: Arc<Mutex<Option<u32>>>,
 }
 
 #[derive(Clone, Debug)]
@@ -341,6 +358,7 @@ impl ApplicationClient {
             trial,
             turns,
             writer: None,
+            sql_revision: Arc::default(),
         })
     }
 
@@ -381,6 +399,12 @@ impl ApplicationClient {
         self.disconnects.clone()
     }
 
+    /// Returns how to upgrade Pyramid's SQL in the handler's database, if that is outdated.
+    pub(crate) fn sql_warning(&self) -> Option<String> {
+        let installed = (*self.sql_revision.lock())?;
+        self.target.sql_revisions.warning(installed)
+    }
+
     /// Returns the record limit of a push. JSON adds about 100 bytes to each record, so HTTP always
     /// has one.
     pub(crate) fn push_records_max(&self) -> u64 {
@@ -411,7 +435,8 @@ impl ApplicationClient {
         configured.unwrap_or(default)
     }
 
-    /// Sends one push, with `deadline` as its `timeout_ms`.
+    /// Sends one push, with `deadline` as its `timeout_ms`. A response of `pyramid_finish` is returned
+    /// as the `Accepted` or `WrongOffset` that it stands for.
     ///
     /// # Errors
     ///
@@ -493,9 +518,17 @@ impl ApplicationClient {
         deadline: Duration,
     ) -> Result<EncodedPush<'_>, Error> {
         request.timeout_ms = timeout_ms(deadline);
+        let ticket = ticket::encode(&request, self.target.sql_revisions.needed);
+        let ticket = ticket.ok_or(Error::Corrupt)?;
         Ok(match &self.transport {
-            Transport::Grpc(client) => EncodedPush::Grpc(client, Box::new(request)),
-            Transport::Http(client) => EncodedPush::Http(client, http::encode(&request)?),
+            Transport::Grpc(client) => {
+                EncodedPush::Grpc(client, Box::new(pb::PushRequest { ticket, ..request }))
+            }
+            Transport::Http(client) => EncodedPush::Http {
+                client,
+                ticket,
+                body: http::encode(&request)?,
+            },
         })
     }
 
@@ -506,12 +539,36 @@ impl ApplicationClient {
     ) -> Result<pb::PushResponse, Error> {
         let result = match push {
             EncodedPush::Grpc(client, request) => timeout(deadline, client.push(*request)).await,
-            EncodedPush::Http(client, body) => timeout(deadline, client.push(body)).await,
+            EncodedPush::Http {
+                client,
+                ticket,
+                body,
+            } => timeout(deadline, client.push(ticket, body)).await,
         };
-        result.map_err(|_| Error::Timeout {
+        let response = result.map_err(|_| Error::Timeout {
             address: self.target.to_string(),
             deadline,
-        })?
+        })??;
+        if let Some(PushResult::SqlResponse(text)) = &response.result {
+            return self.resolve_sql_response(text).map(response_with);
+        }
+        Ok(response)
+    }
+
+    /// Returns the result that a response of `pyramid_finish` stands for, and notes its revision.
+    fn resolve_sql_response(&self, text: &str) -> Result<PushResult, Error> {
+        let SqlResponse { revision, result } =
+            ticket::parse_response(text).map_err(|advice| Error::Failed {
+                address: self.target.to_string(),
+                status: "a response".to_owned(),
+                message: truncate_reason(text.replace(char::is_control, " ")),
+                advice,
+            })?;
+        *self.sql_revision.lock() = Some(revision);
+        result.ok_or_else(|| Error::OutdatedSql {
+            address: self.target.to_string(),
+            advice: self.target.sql_revisions.upgrade_advice(revision),
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use pyramid_protocol::{Offset, Records, records};
 
 use crate::application::http::interpret;
 use crate::application::negotiation::{PushAction, PushSummary, next_step};
+use crate::application::ticket::parse_response;
 use crate::delivery::halt::{HaltContext, HaltReason};
 use crate::delivery::halt_message::{MESSAGE_BYTES_MAX, halt_message};
 use crate::local::http::{append_options, body, push};
@@ -82,9 +83,12 @@ fn http_response(bytes: &[u8]) {
     let Ok(status) = StatusCode::from_bytes(status) else {
         return;
     };
-    if let Ok(PushResult::Accepted(Accepted { next })) =
-        interpret(status, str::from_utf8(body).ok(), body)
-    {
+    let result = interpret(status, str::from_utf8(body).ok(), body);
+    if let Ok(PushResult::SqlResponse(text)) = &result {
+        assert!(status.is_success());
+        drop(parse_response(text));
+    }
+    if let Ok(PushResult::Accepted(Accepted { next })) = result {
         assert_eq!(status, StatusCode::OK);
         assert!(next.is_some_and(|next| pyramid_protocol::Position::try_from(next).is_ok()));
     }

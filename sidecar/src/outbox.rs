@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pyramid_outbox::connection::Source;
 use pyramid_outbox::{STREAMS_MAX, StreamStatus};
-use pyramid_protocol::StreamName;
+use pyramid_protocol::{SqlRevisions, StreamName};
 
 /// The heading in `--help`.
 const HEADING: &str = "Outbox options";
@@ -52,6 +52,8 @@ pub struct Config {
     pub streams: Vec<StreamName>,
     /// The database.
     pub source: Source,
+    /// The revisions of Pyramid's SQL that the pusher expects in the database.
+    pub sql_revisions: SqlRevisions,
 }
 
 /// An invalid list of streams.
@@ -96,7 +98,11 @@ impl Args {
             }
         }
         let streams = self.outbox.clone();
-        Ok(Some(Config { streams, source }))
+        Ok(Some(Config {
+            streams,
+            source,
+            sql_revisions: SqlRevisions::BUILT_IN,
+        }))
     }
 }
 
@@ -170,6 +176,7 @@ mod tests {
     #[test]
     fn streams_are_listed_once_by_their_names() {
         let expected = Config {
+            sql_revisions: SqlRevisions::BUILT_IN,
             streams: vec!["b".parse().unwrap(), "shop/a".parse().unwrap()],
             source: Source::Directory("db".into()),
         };

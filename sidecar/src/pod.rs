@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pyramid_client::{Client, connection};
+use pyramid_protocol::SqlRevisions;
 use pyramid_protocol::bootstrap::{
     Bootstrap, ContainerProbe, SubscriptionRoute, TRUST_BUNDLE_KEY, WriterAddress, find_stream,
 };
@@ -359,6 +360,7 @@ impl UpstreamPool {
             batch: route.batch,
             health_check,
             limits: route.limits,
+            sql_revisions: SqlRevisions::BUILT_IN,
         }
     }
 

@@ -146,6 +146,7 @@ impl SubscriptionTask {
             pod: self.pod.clone(),
             assignment,
             erasures: erasures.clone(),
+            application: application.clone(),
             application_health: application_health.clone(),
         };
         let shared = WorkerContext {

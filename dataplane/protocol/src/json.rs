@@ -24,6 +24,10 @@ use crate::{Batch, Offset, Position, PositionToken, Records, batch, key, records
 /// The HTTP header that every request to the pusher needs, and that every push has.
 pub const VERSION_HEADER: &str = "pyramid-version";
 
+/// The header of a push that has `PushRequest.ticket`. It is not in the body, because a web page can
+/// post any body, but cannot send this header to another origin.
+pub const TICKET_HEADER: &str = "pyramid-ticket";
+
 /// The value of [`VERSION_HEADER`].
 pub const VERSION: &str = "1";
 
@@ -382,6 +386,8 @@ impl TryFrom<JsonPush> for pb::PushRequest {
                 .collect::<Result<_, Error>>()?,
             next: Some(next.0.into()),
             stream_next_offset,
+            // Over HTTP, the ticket is a header.
+            ticket: String::new(),
             timeout_ms,
             omitted: omitted.map(pb::Omitted::from),
             erased: erased.map(|it| pb::OffsetRange {
@@ -502,6 +508,7 @@ mod tests {
             next: at(2),
             stream_next_offset: 5,
             timeout_ms: 30_000,
+            ticket: String::new(),
             omitted: None,
             erased: Some(pb::OffsetRange {
                 base_offset: 1,

@@ -16,7 +16,7 @@ type handler struct {
 	pool *pgxpool.Pool
 }
 
-// Push stores the orders and the new positions in one transaction. The pusher retries after an error.
+// Push stores the orders and the new position in one transaction. The pusher retries after an error.
 func (h *handler) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushResponse, error) {
 	// The deadline also frees the connection if the database stops responding.
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(push.TimeoutMs)*time.Millisecond)
@@ -26,31 +26,29 @@ func (h *handler) Push(ctx context.Context, push *pb.PushRequest) (*pb.PushRespo
 	if err != nil {
 		return nil, fmt.Errorf("begin transaction: %w", err)
 	}
-	defer tx.Rollback(ctx) // Every return before the commit also undoes the positions.
+	defer tx.Rollback(ctx) // Every return before the commit also undoes the position.
 
-	matched, stored, err := advance(ctx, tx, push)
-	if err != nil {
-		return nil, fmt.Errorf("advance position: %w", err)
+	var shouldApply bool
+	if err := tx.QueryRow(ctx, "SELECT pyramid_begin($1)", push.Ticket).Scan(&shouldApply); err != nil {
+		return nil, fmt.Errorf("begin push: %w", err)
 	}
-	if !matched {
-		wrong := &pb.WrongOffset{Stored: stored}
-		return &pb.PushResponse{Result: &pb.PushResponse_WrongOffset{WrongOffset: wrong}}, nil
+	if shouldApply {
+		rejected, err := insertOrders(ctx, tx, push)
+		if err != nil {
+			return nil, fmt.Errorf("insert orders: %w", err)
+		}
+		if rejected != nil {
+			return &pb.PushResponse{Result: &pb.PushResponse_Rejected{Rejected: rejected}}, nil
+		}
 	}
-	rejected, err := insertOrders(ctx, tx, push)
-	if err != nil {
-		return nil, fmt.Errorf("insert orders: %w", err)
-	}
-	if rejected != nil {
-		return &pb.PushResponse{Result: &pb.PushResponse_Rejected{Rejected: rejected}}, nil
-	}
-	if err := finish(ctx, tx); err != nil {
+	var response string
+	if err := tx.QueryRow(ctx, "SELECT pyramid_finish()").Scan(&response); err != nil {
 		return nil, fmt.Errorf("finish push: %w", err)
 	}
 	if err := tx.Commit(ctx); err != nil {
 		return nil, fmt.Errorf("commit: %w", err)
 	}
-	accepted := &pb.Accepted{Next: push.Next}
-	return &pb.PushResponse{Result: &pb.PushResponse_Accepted{Accepted: accepted}}, nil
+	return &pb.PushResponse{Result: &pb.PushResponse_SqlResponse{SqlResponse: response}}, nil
 }
 
 // insertOrders writes all records with one statement, or returns the first invalid one.

@@ -1,10 +1,9 @@
-"""Stores the orders of a push and the new positions in one transaction."""
+"""Stores the orders of a push and the new position in one transaction."""
 
 import asyncio
 from contextlib import asynccontextmanager
 
-from positions import advance, finish
-from pyramid.v1.push_pb2 import Accepted, PushResponse, Rejected, WrongOffset
+from pyramid.v1.push_pb2 import PushResponse, Rejected
 from pyramid.v1.push_pb2_grpc import ConsumerServicer
 
 INSERT_ORDERS = """
@@ -28,15 +27,18 @@ class Handler(ConsumerServicer):
     async def Push(self, push, context):
         try:
             async with transaction(self.pool, push.timeout_ms) as connection:
-                matched, stored = await advance(connection, push)
-                if not matched:
-                    return PushResponse(wrong_offset=WrongOffset(stored=stored))
-                await insert_orders(connection, push)
-                await finish(connection)
+                if await select(connection, "SELECT pyramid_begin(%s)", push.ticket):
+                    await insert_orders(connection, push)
+                response = await select(connection, "SELECT pyramid_finish()")
         except InvalidOrder as error:
-            # The exception has rolled back the transaction, including the positions.
+            # The exception has rolled back the transaction, including the position.
             return PushResponse(rejected=Rejected(offset=error.offset, reason=str(error)))
-        return PushResponse(accepted=Accepted(next=push.next))
+        return PushResponse(sql_response=response)
+
+
+async def select(connection, query, *arguments):
+    rows = await connection.execute(query, arguments)
+    return (await rows.fetchone())[0]
 
 
 async def insert_orders(connection, push):

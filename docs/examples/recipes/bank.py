@@ -12,9 +12,7 @@ from urllib.parse import quote, unquote
 
 import httpx
 import uvicorn
-from fastapi import FastAPI, Request
-from fastapi.responses import JSONResponse
-from psycopg.types.json import Jsonb
+from fastapi import FastAPI, Header
 from psycopg_pool import ConnectionPool
 
 PUSHER = os.environ.get("PYRAMID_PUSHER", "http://127.0.0.1:7410")
@@ -26,7 +24,6 @@ PATH = f"/streams/{quote(STREAM, safe='')}"
 ID_BYTES_MAX = 255
 TABLES = """CREATE TABLE IF NOT EXISTS balances (account text PRIMARY KEY, cents numeric NOT NULL);
             CREATE TABLE IF NOT EXISTS commands (id text PRIMARY KEY)"""
-ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 ADD = """INSERT INTO balances VALUES (%(account)s, %(cents)s)
          ON CONFLICT (account) DO UPDATE SET cents = balances.cents + excluded.cents"""
 # This is one statement, so that the state is exactly that at the position.
@@ -57,23 +54,20 @@ def check_complete(push):
         raise RuntimeError("this projection needs the first events; start at Earliest, or from a backup if they are trimmed")
 
 
+def apply_push(db, push):
+    check_complete(push)
+    events = [parse_event(record) for record in push["records"]]
+    # psycopg sends each of these as one batch.
+    db.cursor().executemany(ADD, events)
+    db.cursor().executemany("INSERT INTO commands VALUES (%(command)s) ON CONFLICT DO NOTHING", events)
+
+
 @pushes.post("/")
-def project(push: dict, request: Request):
-    if "Origin" in request.headers:
-        return JSONResponse({}, 403)  # Only a web page sends this header.
-    # The block is one transaction. It commits at its end, and rolls back after an exception.
-    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
-        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
-        if not matched:
-            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
-        check_complete(push)
-        events = [parse_event(record) for record in push["records"]]
-        # psycopg sends each of these as one batch.
-        db.cursor().executemany(ADD, events)
-        db.cursor().executemany("INSERT INTO commands VALUES (%(command)s) ON CONFLICT DO NOTHING", events)
-        db.execute("SELECT pyramid_finish()")  # Without this, the database refuses the commit.
-    return {"position": push["next"]}
+def project(push: dict, pyramid_ticket: str = Header()):
+    with pool.connection() as db, db.transaction():
+        if db.execute("SELECT pyramid_begin(%s)", [pyramid_ticket]).fetchone()[0]:
+            apply_push(db, push)
+        return db.execute("SELECT pyramid_finish()").fetchone()[0]
 
 
 def deposit(command, account, cents):

@@ -8,13 +8,11 @@ import os
 from base64 import b64decode
 
 import uvicorn
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, Header
 from fastapi.responses import JSONResponse
 from psycopg import DataError, IntegrityError
-from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
-ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 UPSERT = """INSERT INTO order_items VALUES (%s, %s, %s, %s)
             ON CONFLICT (order_id, line) DO UPDATE SET product = excluded.product, quantity = excluded.quantity"""
 DELETE = "DELETE FROM order_items WHERE order_id = %s AND line = %s"
@@ -25,6 +23,10 @@ CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval
 pushes = FastAPI()
 # The pool has a connection for each shard, and some for probes.
 pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=8, open=True)
+
+
+class Rejected(Exception):
+    """A record can never be applied. The argument is the response, with `offset` and `reason`."""
 
 
 def apply(db, record):
@@ -40,24 +42,25 @@ def apply(db, record):
         db.execute(UPSERT, [row["order_id"], row["line"], row["product"], row["quantity"]])
 
 
+def apply_records(db, records):
+    for record in records:
+        try:
+            apply(db, record)
+        except (KeyError, TypeError, ValueError, RecursionError, DataError, IntegrityError) as error:
+            raise Rejected({"offset": record["offset"], "reason": f"invalid change event: {error!r:.200}"})
+
+
 @pushes.post("/")
-def handle(push: dict, request: Request):
-    if "Origin" in request.headers:
-        return JSONResponse({}, 403)  # Only a web page sends this header.
-    # The block is one transaction. It commits at its end, and rolls back after an exception.
-    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
-        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
-        if not matched:
-            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
-        for record in push["records"]:
-            try:
-                apply(db, record)
-            except (KeyError, TypeError, ValueError, RecursionError, DataError, IntegrityError) as error:
-                db.rollback()
-                return JSONResponse({"offset": record["offset"], "reason": f"invalid change event: {error!r:.200}"}, 422)
-        db.execute("SELECT pyramid_finish()")  # Without this, the database refuses the commit.
-    return {"position": push["next"]}
+def handle(push: dict, pyramid_ticket: str = Header()):
+    with pool.connection() as db, db.transaction():
+        if db.execute("SELECT pyramid_begin(%s)", [pyramid_ticket]).fetchone()[0]:
+            apply_records(db, push["records"])
+        return db.execute("SELECT pyramid_finish()").fetchone()[0]
+
+
+@pushes.exception_handler(Rejected)
+def reject(request, rejection):
+    return JSONResponse(rejection.args[0], 422)  # The exception has rolled back the transaction.
 
 
 uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

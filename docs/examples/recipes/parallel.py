@@ -11,15 +11,13 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import uvicorn
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, Header
 from fastapi.responses import JSONResponse
-from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
 CUSTOMER_BYTES_MAX = 255
 CENTS_MAX = 10**15
 TABLES = "CREATE TABLE IF NOT EXISTS invoices (id bigserial PRIMARY KEY, invoice json NOT NULL)"
-ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 # These options notice a database that has gone silent, and work with every version of PgBouncer.
 CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
               "prepare_threshold": None}
@@ -31,6 +29,10 @@ pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=36
 with pool.connection() as db:
     db.execute("SELECT pg_advisory_xact_lock(hashtext('create tables'))")  # Pods can start at the same time.
     db.execute(TABLES)
+
+
+class Rejected(Exception):
+    """A record can never be applied. The argument is the response, with `offset` and `reason`."""
 
 
 def parse_order(record):
@@ -52,32 +54,33 @@ def price_in_order(customer, amounts):
     return [price(customer, cents) for cents in amounts]
 
 
+def apply_records(db, records):
+    orders = defaultdict(list)
+    for record in records:
+        try:
+            customer, cents = parse_order(record)
+        except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise Rejected({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"})
+        orders[customer].append(cents)
+    # The block waits for all threads, also after an error, so none outlives the response.
+    with ThreadPoolExecutor(64) as threads:
+        groups = threads.map(price_in_order, orders.keys(), orders.values())
+    invoices = [invoice for group in groups for invoice in group]
+    if invoices:
+        db.execute("INSERT INTO invoices (invoice) SELECT unnest(%s::json[])", [invoices])
+
+
 @pushes.post("/")
-def handle(push: dict, request: Request):
-    if "Origin" in request.headers:
-        return JSONResponse({}, 403)  # Only a web page sends this header.
-    # The block is one transaction. It commits at its end, and rolls back after an exception.
-    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
-        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
-        if not matched:
-            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
-        orders = defaultdict(list)
-        for record in push["records"]:
-            try:
-                customer, cents = parse_order(record)
-            except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
-                db.rollback()
-                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"}, 422)
-            orders[customer].append(cents)
-        # The block waits for all threads, also after an error, so none outlives the response.
-        with ThreadPoolExecutor(64) as threads:
-            groups = threads.map(price_in_order, orders.keys(), orders.values())
-        invoices = [invoice for group in groups for invoice in group]
-        if invoices:
-            db.execute("INSERT INTO invoices (invoice) SELECT unnest(%s::json[])", [invoices])
-        db.execute("SELECT pyramid_finish()")  # Without this, the database refuses the commit.
-    return {"position": push["next"]}
+def handle(push: dict, pyramid_ticket: str = Header()):
+    with pool.connection() as db, db.transaction():
+        if db.execute("SELECT pyramid_begin(%s)", [pyramid_ticket]).fetchone()[0]:
+            apply_records(db, push["records"])
+        return db.execute("SELECT pyramid_finish()").fetchone()[0]
+
+
+@pushes.exception_handler(Rejected)
+def reject(request, rejection):
+    return JSONResponse(rejection.args[0], 422)  # The exception has rolled back the transaction.
 
 
 uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

@@ -10,9 +10,8 @@ from hashlib import sha256
 from urllib.parse import unquote_to_bytes
 
 import uvicorn
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, Header
 from fastapi.responses import JSONResponse
-from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
 PARKING_STREAM = os.environ.get("PARKING_STREAM", "orders-parked")
@@ -21,7 +20,6 @@ CUSTOMER_BYTES_MAX = 255
 CENTS_MAX = 10**15
 TABLES = """CREATE TABLE IF NOT EXISTS missed (subscription text, position text, PRIMARY KEY (subscription, position));
             CREATE TABLE IF NOT EXISTS orders (customer text NOT NULL, cents bigint NOT NULL)"""
-ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 ADD_MISSED = "INSERT INTO missed VALUES (%s, %s) ON CONFLICT DO NOTHING"
 REMOVE_MISSED = "DELETE FROM missed WHERE subscription = %s AND position = %s"
 # These options notice a database that has gone silent, and work with every version of PgBouncer.
@@ -35,6 +33,10 @@ pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=36
 with pool.connection() as db:
     db.execute("SELECT pg_advisory_xact_lock(hashtext('create tables'))")  # Pods can start at the same time.
     db.execute(TABLES)
+
+
+class Refused(Exception):
+    """The push is not applied. The arguments are the body and the status of the response."""
 
 
 def parse_order(record):
@@ -65,39 +67,38 @@ def is_original_pending(db, copy, headers):
     return True
 
 
+def apply_push(db, push):
+    if push.get("omitted", {}).get("cause") == "parked":
+        db.execute(ADD_MISSED, [push["subscription"], push["omitted"]["position"]])
+    orders = []
+    for record in push["records"]:
+        headers = {header["name"]: header.get("value") for header in record["headers"]}
+        is_copy = "parked-position" in headers
+        if is_copy != (push["stream"] == PARKING_STREAM):
+            raise Refused({"error": f"parked copies, and only they, must come from PARKING_STREAM ({PARKING_STREAM})"}, 500)
+        if is_copy:
+            if is_original_pending(db, record, headers):
+                raise Refused({}, 503)
+            if db.execute(REMOVE_MISSED, [headers["parked-subscription"], headers["parked-position"]]).rowcount == 0:
+                continue  # The original or an earlier copy was applied.
+        try:
+            orders.append(parse_order(record))
+        except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise Refused({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"}, 422)
+    db.cursor().executemany("INSERT INTO orders VALUES (%s, %s)", orders)  # psycopg sends this as one batch.
+
+
 @pushes.post("/")
-def handle(push: dict, request: Request):
-    if "Origin" in request.headers:
-        return JSONResponse({}, 403)  # Only a web page sends this header.
-    # The block is one transaction. It commits at its end, and rolls back after an exception.
-    with pool.connection(timeout=push["timeout_ms"] / 1000) as db:
-        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
-        if not matched:
-            return JSONResponse({"position": stored}, 409)  # The pusher continues from there.
-        if push.get("omitted", {}).get("cause") == "parked":
-            db.execute(ADD_MISSED, [push["subscription"], push["omitted"]["position"]])
-        orders = []
-        for record in push["records"]:
-            headers = {header["name"]: header.get("value") for header in record["headers"]}
-            is_copy = "parked-position" in headers
-            if is_copy != (push["stream"] == PARKING_STREAM):
-                db.rollback()
-                return JSONResponse({"error": f"parked copies, and only they, must come from PARKING_STREAM ({PARKING_STREAM})"}, 500)
-            if is_copy:
-                if is_original_pending(db, record, headers):
-                    db.rollback()
-                    return JSONResponse({}, 503)
-                if db.execute(REMOVE_MISSED, [headers["parked-subscription"], headers["parked-position"]]).rowcount == 0:
-                    continue  # The original or an earlier copy was applied.
-            try:
-                orders.append(parse_order(record))
-            except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
-                db.rollback()
-                return JSONResponse({"offset": record["offset"], "reason": f"not an order: {error!r:.200}"}, 422)
-        db.cursor().executemany("INSERT INTO orders VALUES (%s, %s)", orders)  # psycopg sends this as one batch.
-        db.execute("SELECT pyramid_finish()")  # Without this, the database refuses the commit.
-    return {"position": push["next"]}
+def handle(push: dict, pyramid_ticket: str = Header()):
+    with pool.connection() as db, db.transaction():
+        if db.execute("SELECT pyramid_begin(%s)", [pyramid_ticket]).fetchone()[0]:
+            apply_push(db, push)
+        return db.execute("SELECT pyramid_finish()").fetchone()[0]
+
+
+@pushes.exception_handler(Refused)
+def refuse(request, refusal):
+    return JSONResponse(*refusal.args)  # The exception has rolled back the transaction.
 
 
 uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

@@ -9,9 +9,8 @@ from base64 import b64decode
 from collections import Counter
 
 import uvicorn
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, Header
 from fastapi.responses import JSONResponse
-from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
 CUSTOMER_BYTES_MAX = 255
@@ -61,21 +60,15 @@ def apply_records(db, records):
 pushes = FastAPI()  # This is only for the pusher. Serve your public API on another port.
 
 @pushes.post("/")
-def handle(push: dict, request: Request):
-    if "Origin" in request.headers:
-        return JSONResponse({}, 403)  # Only a web page sends this header.
-    try:
-        with pool.connection(timeout=push["timeout_ms"] / 1000) as db, db.transaction():
-            db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-            matched, stored = db.execute(
-                "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)",
-                [push["cursor"], push["base"], Jsonb(push["positions"])]).fetchone()
-            if matched:
-                apply_records(db, push["records"])  # Your SQL. An exception rolls back.
-                db.execute("SELECT pyramid_finish()")  # Any earlier commit is refused.
-    except Rejected as rejection:
-        return JSONResponse(rejection.args[0], 422)
-    return {"position": push["next"]} if matched else JSONResponse({"position": stored}, 409)
+def handle(push: dict, pyramid_ticket: str = Header()):
+    with pool.connection() as db, db.transaction():
+        if db.execute("SELECT pyramid_begin(%s)", [pyramid_ticket]).fetchone()[0]:
+            apply_records(db, push["records"])  # Your SQL. An exception rolls back.
+        return db.execute("SELECT pyramid_finish()").fetchone()[0]
+
+@pushes.exception_handler(Rejected)
+def reject(request, rejection):
+    return JSONResponse(rejection.args[0], 422)  # The exception has rolled back the transaction.
 
 @pushes.get("/healthz")
 async def health():

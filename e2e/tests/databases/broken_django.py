@@ -6,7 +6,7 @@ The arguments are the port and the version. The version `correct` serves every p
 import json
 import os
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from urllib.parse import urlsplit
 
 import django
@@ -43,14 +43,20 @@ def save(order):
         order.save()
 
 
+def select(query, *arguments):
+    with connection.cursor() as db:
+        db.execute(query, arguments)
+        return db.fetchone()[0]
+
+
 def finish():
-    connection.cursor().execute("SELECT pyramid_finish()")
+    return HttpResponse(select("SELECT pyramid_finish()"))
 
 
 def correct(orders):
     for order in orders:
         save(order)
-    finish()
+    return finish()
 
 
 def returns_503(orders):
@@ -58,7 +64,7 @@ def returns_503(orders):
         if order.coupon:  # The service that checks coupons is down.
             return JsonResponse({}, status=503)
         save(order)
-    finish()
+    return finish()
 
 
 def returns_422(orders):
@@ -66,14 +72,14 @@ def returns_422(orders):
         if order.coupon:
             return JsonResponse({"offset": order.number, "reason": "unknown coupon"}, status=422)
         save(order)
-    finish()
+    return finish()
 
 
 def catches_duplicate(orders):
     for order in orders:
         with suppress(IntegrityError):
             order.save()
-    finish()
+    return finish()
 
 
 def returns_500(orders):
@@ -82,30 +88,37 @@ def returns_500(orders):
             Order.objects.bulk_create(orders)
     except IntegrityError:
         return JsonResponse({}, status=500)
-    finish()
+    return finish()
+
+
+def never_finishes(orders):
+    for order in orders:
+        save(order)
+    return HttpResponse("ok")
 
 
 def forgets_finish(orders):
-    for order in orders:
-        save(order)
+    return never_finishes(orders) if orders else finish()
 
 
 def view(request, apply):
     push = json.loads(request.body)
-    with connection.cursor() as db:
-        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-        db.execute("SELECT matched, stored FROM pyramid_advance(%s, %s, %s)", [push["cursor"], push["base"], json.dumps(push["positions"])])
-        matched, stored = db.fetchone()
-    if not matched:
-        return JsonResponse({"position": stored}, status=409)
+    if not select("SELECT pyramid_begin(%s)", request.headers["Pyramid-Ticket"]):
+        return finish()
     orders = [Order(subscription=push["subscription"], **json.loads(record["value"])) for record in push["records"]]
-    return (correct if VERSION == "correct" else apply)(orders) or JsonResponse({"position": push["next"]})
+    return (correct if VERSION == "correct" else apply)(orders)
 
 
 @transaction.non_atomic_requests
 def view_with_atomic_block(request, apply):
     with transaction.atomic():
         return view(request, apply)
+
+
+@transaction.non_atomic_requests
+def view_under_autocommit(request):
+    with transaction.atomic() if VERSION == "correct" else nullcontext():
+        return view(request, correct)
 
 
 def handler500(request):
@@ -117,7 +130,9 @@ urlpatterns = [
     path("returns-422", view_with_atomic_block, {"apply": returns_422}),
     path("catches-duplicate", view_with_atomic_block, {"apply": catches_duplicate}),
     path("forgets-finish", view_with_atomic_block, {"apply": forgets_finish}),
+    path("never-finishes", view_with_atomic_block, {"apply": never_finishes}),
     path("atomic-request-returns-500", view, {"apply": returns_500}),
+    path("autocommit", view_under_autocommit),
 ]
 
 basehttp.WSGIRequestHandler.log_message = lambda *_: None

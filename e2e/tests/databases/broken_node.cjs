@@ -4,12 +4,13 @@
 
 const { createServer } = require("node:http");
 const { json } = require("node:stream/consumers");
-const { Pool } = require("pg");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { Client, Pool } = require("pg");
 
 const [PORT, VERSION] = process.argv.slice(2);
 const INSERT = "INSERT INTO orders (subscription, number, coupon) VALUES ($1, $2, $3)";
-const FINISH = "SELECT pyramid_finish()";
 const UNIQUE_VIOLATION = "23505";
+const RECORD_MS = 20;
 
 const log = (error) => console.error(error.message);
 const pool = new Pool({ connectionString: process.env.DATABASE_URL });
@@ -28,65 +29,80 @@ async function save(client, [subscription, number, coupon]) {
   }
 }
 
+const finish = async (client) => (await client.query("SELECT pyramid_finish()")).rows[0].pyramid_finish;
+
+async function finishAndCommit(client) {
+  const text = await finish(client);
+  await client.query("COMMIT");
+  return text;
+}
+
+// Each subscription stands for an application with one global client.
+const globalClients = {};
+
+async function connectGlobalClient() {
+  const client = new Client({ connectionString: process.env.DATABASE_URL }).on("error", log);
+  await client.connect();
+  return client;
+}
+
 const handlers = {
   async correct(client, orders) {
     for (const order of orders) await save(client, order);
-    await client.query(FINISH);
-    await client.query("COMMIT");
+    return finishAndCommit(client);
   },
 
   async "catches-duplicate"(client, orders) {
     for (const order of orders) await client.query(INSERT, order).catch(log);
-    await client.query(FINISH);
-    await client.query("COMMIT");
+    return finishAndCommit(client);
   },
 
-  // The COMMIT of an aborted transaction is a rollback, and reports no error.
   async "forgets-await"(client, orders) {
     for (const order of orders) client.query(INSERT, order);
-    client.query(FINISH);
-    await client.query("COMMIT");
+    return finishAndCommit(client);
   },
 
   // The constraint fails in the commit, which runs after the response.
   async "responds-before-commit"(client, orders, accept) {
     await client.query("SET CONSTRAINTS coupon_is_used_once DEFERRED");
     for (const order of orders) await client.query(INSERT, order);
-    await client.query(FINISH);
-    accept();
+    accept(await finish(client));
     await client.query("COMMIT");
   },
 
   async "fails-records"(client, orders) {
     for (const order of orders) await client.query(INSERT.replace("coupon", "voucher"), order);
-    await client.query(FINISH);
-    await client.query("COMMIT");
+    return finishAndCommit(client);
+  },
+
+  // The wait makes the pushes of the shards overlap.
+  async "shares-client"(client, orders) {
+    for (const order of orders) {
+      await sleep(RECORD_MS);
+      await save(client, order);
+    }
+    return finishAndCommit(client);
   },
 };
 
 createServer(async (request, response) => {
-  const respond = (status, body) => response.headersSent || response.writeHead(status).end(JSON.stringify(body));
+  const respond = (status, body) => response.headersSent || response.writeHead(status).end(body);
   const name = VERSION === "correct" ? "correct" : request.url.slice(1);
   const push = await json(request);
   if (name === "fails-requests") return respond(500, "a setting is missing");
 
-  const client = await pool.connect();
+  const isShared = name === "shares-client";
+  const client = await (isShared ? (globalClients[push.subscription] ??= connectGlobalClient()) : pool.connect());
   try {
     await client.query("BEGIN");
-    await client.query("SELECT pyramid_begin($1)", [push.timeout_ms]);
-    const { rows } = await client.query("SELECT * FROM pyramid_advance($1, $2, $3)", [push.cursor, push.base, push.positions]);
-    if (!rows[0].matched) {
-      await client.query("ROLLBACK");
-      return respond(409, { position: rows[0].stored });
-    }
+    const { rows } = await client.query("SELECT pyramid_begin($1)", [request.headers["pyramid-ticket"]]);
     const orders = push.records.map((record) => JSON.parse(record.value)).map((it) => [push.subscription, it.number, it.coupon]);
-    const accept = () => respond(200, { position: push.next });
-    await handlers[name](client, orders, accept);
-    accept();
+    const accept = (text) => respond(200, text);
+    accept(await (rows[0].pyramid_begin ? handlers[name](client, orders, accept) : finishAndCommit(client)));
   } catch (error) {
-    await client.query("ROLLBACK");
+    await client.query("ROLLBACK").catch(log);
     respond(500, error.message);
   } finally {
-    client.release();
+    if (!isShared) client.release();
   }
 }).listen(PORT, "127.0.0.1");

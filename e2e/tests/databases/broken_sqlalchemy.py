@@ -6,6 +6,7 @@ The arguments are the port and the version. The version `correct` serves every p
 import json
 import os
 import sys
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from sqlalchemy import create_engine, text
@@ -13,7 +14,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 PORT, VERSION = sys.argv[1:]
-ADVANCE = text("SELECT matched, stored FROM pyramid_advance(:cursor, :base, CAST(:positions AS jsonb))")
+BEGIN = text("SELECT pyramid_begin(:ticket)")
 FINISH = text("SELECT pyramid_finish()")
 
 engine = create_engine(os.environ["DATABASE_URL"].replace(":", "+psycopg:", 1))
@@ -41,11 +42,16 @@ def save(session, order):
         session.add(order)
 
 
+def finish_and_commit(session):
+    response = session.scalar(FINISH)
+    session.commit()
+    return response
+
+
 def correct(session, orders):
     for order in orders:
         save(session, order)
-    session.execute(FINISH)
-    session.commit()
+    return finish_and_commit(session)
 
 
 def rolls_back_and_continues(session, orders):
@@ -55,41 +61,44 @@ def rolls_back_and_continues(session, orders):
             session.flush()
         except IntegrityError:
             session.rollback()
-    session.execute(FINISH)
-    session.commit()
+    return finish_and_commit(session)
 
 
 def commits_each_record(session, orders):
     for order in orders:
         save(session, order)
         session.commit()
-    session.execute(FINISH)
-    session.commit()
+    return finish_and_commit(session)
 
 
 def catches_everything(session, orders):
     try:
         session.add_all(orders)
-        session.execute(FINISH)
-        session.commit()
+        return finish_and_commit(session)
     except Exception as error:
         print(type(error).__name__, flush=True)
+
+
+def ignores_failed_commit(session, orders):
+    session.execute(text("SET CONSTRAINTS coupon_is_used_once DEFERRED"))
+    session.add_all(orders)
+    response = session.scalar(FINISH)
+    with suppress(IntegrityError):
+        session.commit()
+    return response
 
 
 def forgets_commit(session, orders):
     for order in orders:
         save(session, order)
-    session.execute(FINISH)
+    return session.scalar(FINISH)
 
 
-def handle(push, apply):
+def handle(push, ticket, apply):
     with Session(engine) as session:
-        session.execute(text("SELECT pyramid_begin(:timeout_ms)"), push)
-        matched, stored = session.execute(ADVANCE, push | {"positions": json.dumps(push["positions"])}).one()
-        if not matched:
-            return 409, {"position": stored}
-        apply(session, [Order(subscription=push["subscription"], **json.loads(record["value"])) for record in push["records"]])
-        return 200, {"position": push["next"]}
+        if not session.scalar(BEGIN, {"ticket": ticket}):
+            return 200, finish_and_commit(session)
+        return 200, apply(session, [Order(subscription=push["subscription"], **json.loads(record["value"])) for record in push["records"]])
 
 
 class Request(BaseHTTPRequestHandler):
@@ -99,7 +108,7 @@ class Request(BaseHTTPRequestHandler):
     def do_POST(self):
         push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         try:
-            status, body = handle(push, correct if VERSION == "correct" else globals()[self.path[1:].replace("-", "_")])
+            status, body = handle(push, self.headers["Pyramid-Ticket"], correct if VERSION == "correct" else globals()[self.path[1:].replace("-", "_")])
         except Exception as error:
             status, body = 500, repr(error)
         encoded = json.dumps(body).encode()

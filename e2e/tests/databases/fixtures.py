@@ -27,7 +27,8 @@ HOST = "10.89.0.1"
 # The servers refuse to run as root.
 SERVER_USER = "nobody"
 CHANGE_GUIDE = "docs/guides/change-a-database.md"
-PACKAGES = "postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables jq"
+PACKAGES = ("postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables jq "
+            "ruby-rails ruby-pg puma php-cli php-pgsql php-laravel-framework")
 MARIADB_PROGRAMS = {"mysqld": "mariadbd", "mysql": "mariadb", "mysqldump": "mariadb-dump"}
 PORTS = itertools.count(15000)
 NODE_NUMBERS = itertools.cycle(range(2, 255))
@@ -42,7 +43,7 @@ def program(name):
 
 
 def require_programs():
-    for name in ["postgres", "pgbouncer", "ip", "nft", "jq"]:
+    for name in ["postgres", "pgbouncer", "ip", "nft", "jq", "rails", "puma", "php"]:
         program(name)
     for name in MARIADB_PROGRAMS:
         MySQL.program(name)
@@ -56,9 +57,9 @@ def run(*command, **options):
     return result.stdout
 
 
-def is_listening(port):
+def is_listening(port, host=HOST):
     with socket.socket() as client:
-        return client.connect_ex((HOST, port)) == 0
+        return client.connect_ex((host, port)) == 0
 
 
 def code_blocks(page, heading):

@@ -6,6 +6,7 @@ Pyramid command. docs/reference/sql.md lists the mistakes that cannot be caught.
 
 import json
 import os
+import sys
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -13,12 +14,14 @@ from pathlib import Path
 import httpx
 
 from deployment import SPLIT_MARKER, Stream, kill
-from fixtures import HOST, PORTS
+from fixtures import HOST, PORTS, positions_of
+from harness import ticket
 from test_migration_tools import PYTHON, TOOLS, Project
 
 HERE = Path(__file__).parent
 DJANGO = [PYTHON, "-B", HERE / "broken_django.py"]
 SQLALCHEMY = [PYTHON, "-B", HERE / "broken_sqlalchemy.py"]
+PSYCOPG = [sys.executable, "-B", HERE / "broken_psycopg.py"]
 NODE = ["node", HERE / "broken_node.cjs"]
 # Nothing makes `number` unique, so that a copy is stored.
 TABLE = """CREATE TABLE orders (id serial PRIMARY KEY, subscription text, number integer, coupon text,
@@ -28,8 +31,11 @@ SHARD_COUNTS = [1, 4]
 ORDERS_PER_APPEND = 24
 # This order of the second append has the same coupon as order 0. A correct handler stores it without one.
 BAD_ORDER = 33
+# Handlers with a shared connection get at least this many orders, so that their pushes overlap in many ways.
+SHARED_CONNECTION_ORDERS = 1200
 # The errors are parts of the messages in the status.
 EARLY_COMMIT = "this commit could skip records"
+NOT_BEGUN = "needs an earlier pyramid_begin"
 NOT_STORED = "not store"
 
 
@@ -252,16 +258,109 @@ class Bugs(Scenario):
 
     def test_sqlalchemy(self):
         self.check(SQLALCHEMY,
-                   Mistake("rolls-back-and-continues", "needs an earlier pyramid_advance"),
+                   Mistake("rolls-back-and-continues", NOT_BEGUN),
                    Mistake("commits-each-record", EARLY_COMMIT, fails_all_records=True),
-                   Mistake("catches-everything", NOT_STORED),
+                   Mistake("catches-everything", "acknowledges nothing"),
+                   Mistake("ignores-failed-commit", NOT_STORED),
                    Mistake("forgets-commit", NOT_STORED, fails_all_records=True))
 
     def test_node(self):
         self.check(NODE,
                    Mistake("catches-duplicate", "transaction is aborted"),
-                   Mistake("forgets-await", NOT_STORED),
+                   Mistake("forgets-await", "transaction is aborted"),
                    Mistake("responds-before-commit", NOT_STORED))
+
+
+class IgnoredResult(Scenario):
+    def test_repeated_push_cannot_write(self):
+        self.migrate()
+        pod = Pod(self, "pod", PSYCOPG, "broken", self.subscribe([Mistake("ignores-begin", "read-only transaction")]))
+        self.append_orders()
+
+        def repeats_applied_records(subscription, observation):
+            self.assertEqual(observation.first_missing, {})
+            rows = observation.status["streams"]
+            self.assertIn("RETRYING", [row["state"] for row in rows if subscription.mistake.error in row["message"]])
+
+        self.eventually(repeats_applied_records)
+        self.append_orders()
+        pod.deploy("correct")
+        self.eventually(self.is_exact)
+
+
+class FailedProbes(Scenario):
+    def test_handler_that_never_finishes_stores_nothing(self):
+        self.migrate()
+        pod = Pod(self, "pod", DJANGO, "correct", self.subscribe([Mistake("never-finishes", "pyramid_finish()")]))
+        self.append_orders()
+        self.eventually(self.is_exact)
+        stored = positions_of(self.db)
+
+        pod.deploy("broken")
+        self.append_orders()
+        self.eventually(self.is_failing)
+        self.assertEqual(positions_of(self.db), stored)
+        pod.deploy("correct")
+        self.eventually(self.is_exact)
+
+    def test_autocommit_fails_every_push_and_probe(self):
+        mistake = Mistake("autocommit", "autocommit", fails_all_records=True)
+        self.migrate()
+        pods = [Pod(self, "old", DJANGO, "correct", self.subscribe([mistake]))]
+        self.append_orders()
+        self.eventually(self.is_exact)
+        stored = positions_of(self.db)
+
+        pods[0].deploy("broken")
+        pods.append(Pod(self, "new", DJANGO, "broken", self.subscribe([mistake], is_new=True)))
+        self.append_orders()
+        self.eventually(self.is_failing)
+        # A Pod is ready once its handler has responded to a push without records.
+        pods[1].wait_readiness(503, "the application responds with an error")
+        probe = {"Pyramid-Ticket": ticket("probe", "7:0:1", {"probe": "7:0:1"})}
+        response = self.api.post(f"http://127.0.0.1:{pods[1].port}/autocommit", json={"records": []}, headers=probe)
+        self.assertIn(NOT_BEGUN, response.text)
+        self.assertEqual(positions_of(self.db), stored)
+
+        for pod in pods:
+            pod.deploy("correct")
+        self.eventually(self.is_exact)
+
+
+class SharedConnection(Scenario):
+    # A handler that reconnects can recover before the next look at the status.
+    poll_seconds = 0.25
+
+    def check(self, command, *mistakes):
+        self.migrate()
+        pod = Pod(self, "pod", command, "correct", self.subscribe(mistakes))
+        self.append_orders()
+        self.eventually(self.is_exact)
+
+        pod.deploy("broken")
+        # Without shards, pushes rarely overlap, so those subscriptions may also stay exact.
+        unnoticed = {it for it in self.subscriptions if it.shards > 1}
+
+        def all_have_failed():
+            self.append_orders()
+            for it, observation in self.observe().items():
+                if any(row["state"] == "RETRYING" and it.mistake.error in row["message"] for row in observation.status["streams"]):
+                    unnoticed.discard(it)
+            return not unnoticed and self.order_count >= SHARED_CONNECTION_ORDERS
+
+        self.until("each subscription with shards shows its error", all_have_failed)
+        self.assertIn("two pushes share one transaction", self.logged())
+
+        pod.deploy("correct")
+        self.eventually(self.is_exact)
+
+    def test_psycopg(self):
+        self.check(PSYCOPG,
+                   Mistake("shares-connection", "the connection is"),
+                   Mistake("shares-and-reconnects", "the connection is"))
+
+    def test_node(self):
+        self.check(NODE, Mistake("shares-client", "not queryable"))
 
 
 class DroppedTable(Scenario):

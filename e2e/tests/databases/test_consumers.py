@@ -258,9 +258,10 @@ class ManyShards(Scenario):
         locked = set(shards[::2])
         healthy = set(shards[1::2])
         silent = self.enterContext(closing(self.db.connect(autocommit=False)))
-        silent.execute("SELECT pyramid_begin(3600000)")
+        # One session stands for all lost nodes, so it calls the parts of pyramid_begin.
+        silent.execute("SELECT pyramid_limit_transaction(3600000)")
         for cursor in locked:
-            silent.execute("SELECT pyramid_advance(%s, %s, %s)", [cursor, self.stream.end, json.dumps({cursor: "lost"})])
+            silent.execute("SELECT pyramid_store_positions(%s, %s, %s)", [cursor, self.stream.end, json.dumps({cursor: "lost"})])
 
         def caught_up_cursors():
             return {cursor for cursor, position in positions_of(self.db).items() if position == self.stream.end}
@@ -274,7 +275,7 @@ class ManyShards(Scenario):
         self.assertEqual(self.locked_cursors(), locked)
 
         # The locks expire after the default timeout, by when the pusher's backoff is at its maximum.
-        silent.execute("SELECT pyramid_begin(30000)")
+        silent.execute("SELECT pyramid_limit_transaction(30000)")
         start = time.monotonic()
         self.deployment.assert_exact()
         print(f"    locked shards: delay {time.monotonic() - start:.1f} s")
@@ -308,11 +309,7 @@ class SharedDatabase(TestCase):
 class PlantedBugs(Scenario):
     """Shows that each fault exposes the mistake that it is meant for."""
 
-    def deploy_with_bug(self, right, wrong):
-        source = (RECIPES / "projection.py").read_text()
-        self.assertEqual(source.count(right), 1)
-        (self.directory / "bug.py").write_text(source.replace(right, wrong))
-        self.deploy(consumers.Projection(sys.executable, "bug.py"), PostgreSQL(self))
+    def start_delivery(self):
         self.deployment.subscribe("Exclusive")
         self.deployment.start_pushers()
         self.spread_shards()
@@ -320,25 +317,32 @@ class PlantedBugs(Scenario):
     def test_slow_first_push_exposes_select_for_update(self):
         self.deploy(consumers.PROJECTION, PostgreSQL(self))
         self.db.query("""
-            CREATE OR REPLACE FUNCTION pyramid_advance(cursor text, base text, positions jsonb, OUT matched boolean, OUT stored text)
+            CREATE OR REPLACE FUNCTION pyramid_store_positions(cursor text, base text, positions jsonb, OUT matched boolean, OUT stored text)
             LANGUAGE plpgsql AS $$ BEGIN
                 SELECT position INTO stored FROM pyramid_positions WHERE name = cursor FOR UPDATE;
                 matched := stored IS NOT DISTINCT FROM base;
                 INSERT INTO pyramid_positions SELECT * FROM jsonb_each_text(positions) WHERE matched
                 ON CONFLICT (name) DO UPDATE SET position = excluded.position;
-            END $$;
-            CREATE OR REPLACE FUNCTION pyramid_finish() RETURNS void LANGUAGE sql AS ''""")
+            END $$""")
         with self.assertRaisesRegex(AssertionError, "the tables differ"):
             self.slow_first_push()
             self.until("the slow Pod has reset the shards", self.deliver_orders)
 
     def test_silent_node_exposes_a_missing_limit(self):
-        self.deploy_with_bug('[push["timeout_ms"]]', "[3_600_000]")
+        self.deploy(consumers.PROJECTION, PostgreSQL(self))
+        self.db.query("""
+            ALTER FUNCTION pyramid_limit_transaction RENAME TO limit_transaction;
+            CREATE FUNCTION pyramid_limit_transaction(bigint) RETURNS void LANGUAGE sql AS 'SELECT limit_transaction(3600000)'""")
+        self.start_delivery()
         self.assertRaisesRegex(AssertionError, "kept a lock", self.silent_node)
 
     def test_kills_expose_an_early_commit(self):
         # The database cannot refuse this commit, because the handler claims to have finished.
         source = (RECIPES / "projection.py").read_text()
-        last_steps = re.search(r"(?s)apply_records\(db, push.*pyramid_finish\(\)\"\)", source)[0]
-        self.deploy_with_bug(last_steps, "db.execute('SELECT pyramid_finish(); COMMIT'); apply_records(db, push['records'])")
+        right = 'apply_records(db, push["records"])'
+        wrong = f"[response] = db.execute('SELECT pyramid_finish(); COMMIT').fetchone(); {right}; return response"
+        self.assertEqual(source.count(right), 1)
+        (self.directory / "bug.py").write_text(source.replace(right, wrong))
+        self.deploy(consumers.Projection(sys.executable, "bug.py"), PostgreSQL(self))
+        self.start_delivery()
         self.assertRaisesRegex(AssertionError, "the tables differ", self.kills)

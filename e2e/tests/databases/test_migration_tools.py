@@ -2,10 +2,9 @@
 
 import os
 import re
-import textwrap
 
 from fixtures import HOST, PostgreSQL, TestCase, positions_of, run
-from harness import ROOT
+from harness import ROOT, ticket
 
 TOOLS = ROOT / ".tools"
 PYTHON = TOOLS / "python-orms/bin/python"
@@ -97,15 +96,14 @@ class Project(TestCase):
 class MigrationTools(Project):
     def assert_push_is_stored(self):
         with self.db.connect(autocommit=False) as connection:
-            connection.execute("SELECT pyramid_begin(3600000)")
-            connection.execute("""SELECT pyramid_advance('s:a', NULL, '{"s:a": "7:0:1"}')""")
+            connection.execute("SELECT pyramid_begin(%s)", [ticket("s:a", None, POSITIONS)])
             connection.execute("SELECT pyramid_publish('orders', value => 'tea')")
             connection.execute("SELECT pyramid_finish()")
         self.assert_tables_are_kept()
 
     def assert_tables_are_kept(self):
         self.assertEqual(positions_of(self.db), POSITIONS)
-        self.assertEqual(self.db.value("SELECT unsent_rows FROM pyramid_outbox_poll(1, '{orders}', '{NULL}', true)"), 1)
+        self.assertEqual(self.db.value("SELECT unsent_rows FROM pyramid_outbox_poll('{orders}', '{NULL}', true)"), 1)
 
     def test_alembic(self):
         _, _, argument = lines_for("Alembic")
@@ -115,21 +113,6 @@ class MigrationTools(Project):
         self.assertRaisesRegex(RuntimeError, "remove_table.*pyramid_positions", self.shell, "alembic check")
         self.edit("migrations/env.py", r"context\.configure\(", rf"\g<0>{argument}")
         self.shell("alembic revision --autogenerate; alembic upgrade head")
-        self.assert_tables_are_kept()
-
-    def test_django(self):
-        commands, operations = lines_for("Django")
-        self.shell("python -m django startproject project .; python manage.py startapp shop")
-        database = {"ENGINE": "django.db.backends.postgresql", "HOST": HOST, "PORT": self.db.server.port, "USER": "app", "NAME": "shop"}
-        self.edit("project/settings.py", r"\Z", f"INSTALLED_APPS += ['shop']\nDATABASES = {dict(default=database)}\n")
-        self.shell(commands)
-        self.edit("shop/migrations/*_pyramid.py", r"(?s) *operations = .*", textwrap.indent(operations, " " * 4))
-        self.edit("shop/migrations/*_pyramid.py", r"\A", "from pathlib import Path\n")
-        self.shell("python manage.py migrate shop")
-        self.assert_push_is_stored()
-
-        self.edit("shop/models.py", r"\Z", "class Invoice(models.Model):\n    pass\n")
-        self.shell("python manage.py makemigrations; python manage.py migrate shop")
         self.assert_tables_are_kept()
 
     def test_prisma(self):

@@ -523,7 +523,7 @@ class Functions(DatabaseTest):
                 count = "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'pyramid_outbox%'"
                 return connection.execute(count).fetchone()[0]
 
-        poll = "pyramid_outbox_poll(1, '{orders}', '{20000:x}', true)"
+        poll = "pyramid_outbox_poll('{orders}', '{20000:x}', true)"
         send = "pyramid_outbox_next_batch('orders', 'orders outbox', '20000:x'), pyramid_outbox_records('orders', batch_name, bytes)"
         expire = "pyramid_outbox_expire('orders', '20000:x')"
         # The statistics have 15 expired batches, and no waiting rows.

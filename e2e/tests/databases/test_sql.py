@@ -13,12 +13,11 @@ from unittest import mock
 import psycopg
 import pymysql
 from psycopg import errors
-from psycopg.types.json import Jsonb
 
 from fixtures import (CHANGE_GUIDE, MySQL, PgBouncer, PostgreSQL, PostgreSQLDatabase, SQLiteDatabase, TestCase, code_blocks,
                       positions_of, program, run)
 from gates import LONG_WAITERS_MAX, YOUNG_AGE_MAX_SECONDS
-from harness import DEADLINE_SECONDS, RECIPES
+from harness import DEADLINE_SECONDS, RECIPES, ticket
 
 TIMEOUT_MS = DEADLINE_SECONDS * 1000
 PROBE = "7:0:9007199254740991"
@@ -27,14 +26,17 @@ SPLIT = {"s:a": "7:0:9007199254740002", "s:a#0/2": "7:0:1", "s:a#1/2": "7:0:1"}
 SIMILAR_NAMES = ["s:e", "s:E", "s:é", "s:e ", "s:😀", "é" * 387 + "1", "é" * 387 + "2"]
 LIMITS = """FROM pg_settings WHERE name IN
             ('lock_timeout', 'statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')"""
-BEGIN = f"SELECT pyramid_begin({TIMEOUT_MS})"
-ADVANCE = f"SELECT pyramid_advance('s:a', '7:0:0', '{json.dumps(SPLIT)}')"
-ACCEPT_PART = f"""SELECT pyramid_advance('s:a', '{SPLIT["s:a"]}', '{{"s:a": "7:0:1"}}')"""
+BEGIN = f"SELECT pyramid_begin('{ticket('s:a', '7:0:0', SPLIT)}')"
+BEGIN_RECORDS = f"SELECT pyramid_begin('{ticket('s:a', '7:0:0', {'s:a': '7:1:9'})}')"
+BEGIN_FIRST = f"SELECT pyramid_begin('{ticket('s:b', None, {'s:b': '7:0:1'})}')"
+BEGIN_CHECK = f"SELECT pyramid_begin('{ticket('s:a', '7:0:0', {'s:a': '7:0:0'})}')"
+BEGIN_PROBE = f"SELECT pyramid_begin('{ticket('s:a', PROBE, {'s:a': PROBE})}')"
 RECORD = "INSERT INTO invoices VALUES (1)"
 FINISH = "SELECT pyramid_finish()"
 IMMEDIATE = "SET CONSTRAINTS ALL IMMEDIATE"
 EARLY_COMMIT = r"could skip records.*Call pyramid_finish\(\)"
-NO_ADVANCE = "needs an earlier pyramid_advance"
+NO_BEGIN = "needs an earlier pyramid_begin"
+WROTE_FIRST = "call pyramid_begin before the first write"
 DROPPED = "dropped or moved.*Recover from a dropped table"
 
 
@@ -117,50 +119,45 @@ class PostgreSQLForm(Form, TestCase):
     def begin(self, db=None, timeout_ms=TIMEOUT_MS, isolation="READ COMMITTED"):
         connection = (db or self.db).connect()
         connection.execute(f"BEGIN ISOLATION LEVEL {isolation}")
-        connection.execute("SELECT pyramid_begin(%s)", [timeout_ms])
+        connection.timeout_ms = timeout_ms
         return connection
 
     def advance(self, connection, cursor, base, positions):
-        query = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
-        result = connection.execute(query, [cursor, base, Jsonb(positions)]).fetchone()
-        connection.execute("SELECT pyramid_finish()")
-        return result
+        [matched] = connection.execute("SELECT pyramid_begin(%s)", [ticket(cursor, base, positions, connection.timeout_ms)]).fetchone()
+        [response] = connection.execute(FINISH).fetchone()
+        if matched:
+            self.assertRegex(response, "^pyramid 1 accepted ")
+            return True, base
+        return False, re.fullmatch("pyramid 1 stored ?(.*)", response)[1] or None
 
     def end_oldest_transaction(self, postgresql, _mysql):
         self.assertTrue(self.db.value("SELECT pg_terminate_backend(%s)", [self.db.query(postgresql)[0][0]]))
 
     def expire(self, connection):
         """Lets a push time out. Its settings are cleared, so it stays open until another push ends it."""
-        connection.execute(f"DO $$ BEGIN PERFORM pyramid_begin(1000); PERFORM set_config(name, '0', true) {LIMITS}; END $$")
+        connection.execute(f"DO $$ BEGIN PERFORM pyramid_limit_transaction(1000); PERFORM set_config(name, '0', true) {LIMITS}; END $$")
 
     def test_misuse_fails_before_anything_is_stored(self):
-        begin = f"pyramid_begin({TIMEOUT_MS})"
-        advance = """pyramid_advance('s:a', NULL, '{"s:a": "7:0:1"}')"""
+        self.push("s:a", None, {"s:a": "7:0:0"})
         with self.db.connect() as connection:
-            for statement in [f"SELECT {advance}", f"SELECT {begin}, {advance}", f"SELECT {begin}; SELECT {advance}; {FINISH}"] * 2:
-                self.assertRaisesRegex(errors.NoActiveSqlTransaction, "not as a batch.*autocommit", connection.execute, statement)
-                connection.execute(f"SELECT {begin}")
-        for timeout_ms in [None, 0, -1]:
-            self.assertRaises(errors.InvalidParameterValue, self.db.query, "SELECT pyramid_begin(%s)", [timeout_ms])
-        for cursor, positions in [(None, SPLIT), ("s:b", SPLIT), ("s:a", None), ("s:a", json.dumps(SPLIT))]:
-            self.assertRaises(errors.InvalidParameterValue, self.push, cursor, None, positions)
-        self.assertRaises(errors.NotNullViolation, self.push, "s:a", None, SPLIT | {"s:a#0/2": None})
-        self.assertRaises(errors.ReadOnlySqlTransaction, self.db.query, f"BEGIN READ ONLY; SELECT {begin}")
-        self.assertEqual(positions_of(self.db), {})
+            for begin in [BEGIN, BEGIN_FIRST, BEGIN_CHECK, BEGIN_PROBE] * 2:
+                for statements in [[begin, FINISH], [f"{begin}, pyramid_finish()"], [f"{begin}; {FINISH}"]]:
+                    with self.assertRaisesRegex(psycopg.DatabaseError, "autocommit off"):
+                        for statement in statements:
+                            connection.execute(statement)
+        invalid = [None, "", "30000", ticket("s:b", None, SPLIT), *(ticket("s:a", None, SPLIT, it) for it in [None, 0, -1])]
+        for text in invalid:
+            self.assertRaisesRegex(errors.InvalidParameterValue, "ticket", self.db.query, "SELECT pyramid_begin(%s)", [text])
+        self.assertRaises(errors.ReadOnlySqlTransaction, self.db.query, f"BEGIN READ ONLY; {BEGIN_PROBE}")
+        self.assertEqual(positions_of(self.db), {"s:a": "7:0:0"})
 
     def test_checks_and_probes_neither_wait_nor_write(self):
         self.push("s:a", None, {"s:a": "7:0:1"})
         self.hold("s:a", "7:0:1", "7:0:2")
-        with self.begin() as connection:
-            self.assertEqual(self.advance(connection, "s:a", "7:0:1", {"s:a": "7:0:1"}), (True, "7:0:1"))
-            self.assertEqual(self.advance(connection, "s:b", PROBE, {"s:b": PROBE}), (False, None))
-            self.assertEqual(connection.execute("SELECT pg_current_xact_id_if_assigned()").fetchone(), (None,))
-
-    def test_second_call_accepts_a_part(self):
-        connection = self.hold("s:a", None, "7:0:9")
-        self.assertEqual(self.advance(connection, "s:a", "7:0:9", {"s:a": "7:0:4"}), (True, "7:0:9"))
-        connection.commit()
-        self.assertEqual(positions_of(self.db), {"s:a": "7:0:4"})
+        for cursor, base, result in [("s:a", "7:0:1", (True, "7:0:1")), ("s:b", PROBE, (False, None))]:
+            with self.begin() as connection:
+                self.assertEqual(self.advance(connection, cursor, base, {cursor: base}), result)
+                self.assertEqual(connection.execute("SELECT pg_current_xact_id_if_assigned()").fetchone(), (None,))
 
     def test_change_after_the_read_is_not_overwritten(self):
         for base, position in [(None, "7:0:1"), ("7:0:1", "7:0:2")]:
@@ -194,14 +191,14 @@ class PostgreSQLForm(Form, TestCase):
             connection.execute("SET lock_timeout = '250ms'; SET statement_timeout = '1d'")
             before = limits()
             with connection.transaction():
-                connection.execute("SELECT pyramid_begin(3600000)")
+                connection.execute("SELECT pyramid_begin(%s)", [ticket("s:b", PROBE, {"s:b": PROBE}, 3_600_000)])
                 self.assertEqual(limits(), dict.fromkeys(before, 3_600_000) | {"lock_timeout": 250})
                 # The published deadline is one timeout after the call, rounded up to a second.
                 self.assertEqual(connection.execute("""
                     SELECT to_timestamp(objid::bigint - 3600) BETWEEN now() AND clock_timestamp() + '1s'
                     FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()""").fetchall(), [(True,)])
-                with self.assertRaisesRegex(errors.LockNotAvailable, "another push holds the position of s:a"), connection.transaction():
-                    self.advance(connection, "s:a", None, SPLIT)
+            with self.assertRaisesRegex(errors.LockNotAvailable, "another push holds the position of s:a"), connection.transaction():
+                connection.execute("SELECT pyramid_begin(%s)", [ticket("s:a", None, SPLIT)])
             self.assertEqual(limits(), before)
 
     def fill_wait_slots(self):
@@ -337,11 +334,12 @@ class PostgreSQLCase(TestCase):
         self.db.query("TRUNCATE invoices, pyramid_positions; INSERT INTO pyramid_positions VALUES ('s:a', '7:0:0')")
 
     def handle(self, *statements, db=None):
-        """Runs a handler whose driver begins transactions as needed, and commits at the end."""
+        """Runs a handler whose driver begins transactions as needed, and commits at the end. Returns the last result."""
         with (db or self.db).connect(autocommit=False) as connection:
-            for statement in [BEGIN, *statements]:
+            for statement in statements:
                 with suppress(errors.DivisionByZero):
-                    connection.execute(statement)
+                    result = connection.execute(statement)
+            return result.description and result.fetchone()[0]
 
     def contents(self):
         return positions_of(self.db), self.db.value("SELECT count(*) FROM invoices")
@@ -356,23 +354,29 @@ class EarlyCommits(PostgreSQLCase):
 
     def test_mistakes_store_nothing(self):
         mistakes = {
-            "return": ([ADVANCE], EARLY_COMMIT),
-            "return from a first push": (["""SELECT pyramid_advance('s:b', NULL, '{"s:b": "7:0:1"}')""", RECORD], EARLY_COMMIT),
-            "commit after each record": ([ADVANCE, RECORD, "COMMIT", RECORD, FINISH], EARLY_COMMIT),
-            "caught error": ([ADVANCE, RECORD, "SELECT 1 / 0", FINISH], "transaction is aborted"),
-            "rollback": ([ADVANCE, "ROLLBACK", RECORD, FINISH], NO_ADVANCE),
-            "rollback and begin": ([ADVANCE, "ROLLBACK", BEGIN, RECORD, FINISH], NO_ADVANCE),
-            "advance is rolled back": (["SAVEPOINT s", ADVANCE, "ROLLBACK TO s", RECORD, FINISH], NO_ADVANCE),
-            "finish is rolled back": ([ADVANCE, "SAVEPOINT s", RECORD, FINISH, "ROLLBACK TO s"], EARLY_COMMIT),
-            "finish before advance": ([FINISH, ADVANCE, RECORD], NO_ADVANCE),
-            "advance after finish": ([ADVANCE, RECORD, FINISH, ACCEPT_PART], EARLY_COMMIT),
-            "begin after advance": ([ADVANCE, BEGIN], EARLY_COMMIT),
-            "reset settings": ([ADVANCE, "RESET ALL"], EARLY_COMMIT),
-            "other search_path": ([ADVANCE, "SET LOCAL search_path = ''"], EARLY_COMMIT),
-            "immediate before advance": ([IMMEDIATE, ADVANCE, RECORD], EARLY_COMMIT),
-            "immediate after advance": ([ADVANCE, IMMEDIATE, RECORD, IMMEDIATE], EARLY_COMMIT),
-            "immediate with the commit": ([ADVANCE, f"{IMMEDIATE}; COMMIT"], EARLY_COMMIT),
-            "immediate is rolled back": ([ADVANCE, "SAVEPOINT s", FINISH, IMMEDIATE, "ROLLBACK TO s"], EARLY_COMMIT),
+            "return": ([BEGIN], EARLY_COMMIT),
+            "return from a first push": ([BEGIN_FIRST, RECORD], EARLY_COMMIT),
+            "commit after each record": ([BEGIN, RECORD, "COMMIT", RECORD, FINISH], EARLY_COMMIT),
+            "caught error": ([BEGIN, RECORD, "SELECT 1 / 0", FINISH], "transaction is aborted"),
+            "rollback": ([BEGIN, "ROLLBACK", RECORD, FINISH], NO_BEGIN),
+            "rollback, a record and begin": ([BEGIN, "ROLLBACK", RECORD, BEGIN, FINISH], WROTE_FIRST),
+            "begin is rolled back": (["SAVEPOINT s", BEGIN, "ROLLBACK TO s", RECORD, FINISH], NO_BEGIN),
+            "finish is rolled back": ([BEGIN, "SAVEPOINT s", RECORD, FINISH, "ROLLBACK TO s"], EARLY_COMMIT),
+            "finish before begin": ([FINISH, BEGIN, RECORD], NO_BEGIN),
+            "record after false": ([BEGIN_PROBE, RECORD, FINISH], "read-only transaction"),
+            "record after false and finish": ([BEGIN_PROBE, FINISH, "SAVEPOINT s", RECORD], "read-only transaction"),
+            "publish after false": ([BEGIN_PROBE, "SELECT pyramid_publish('orders', value => 'tea')"], "read-only transaction"),
+            "record after false in a savepoint": (["SAVEPOINT s", BEGIN_PROBE, "RELEASE s", RECORD, FINISH], "after pyramid_begin returned false"),
+            "record before false": ([RECORD, BEGIN_PROBE, FINISH], WROTE_FIRST),
+            "offset before the push": ([BEGIN_RECORDS, RECORD, "SELECT pyramid_finish(-1)"], "outside of this push"),
+            "offset after the push": ([BEGIN_RECORDS, RECORD, "SELECT pyramid_finish(10)"], "outside of this push"),
+            "offset in a first push": ([BEGIN_FIRST, "SELECT pyramid_finish(0)"], "outside of this push"),
+            "reset settings": ([BEGIN, "RESET ALL"], EARLY_COMMIT),
+            "other search_path": ([BEGIN, "SET LOCAL search_path = ''"], EARLY_COMMIT),
+            "immediate before begin": ([IMMEDIATE, BEGIN, RECORD], EARLY_COMMIT),
+            "immediate after begin": ([BEGIN, IMMEDIATE, RECORD, IMMEDIATE], EARLY_COMMIT),
+            "immediate with the commit": ([BEGIN, f"{IMMEDIATE}; COMMIT"], EARLY_COMMIT),
+            "immediate is rolled back": ([BEGIN, "SAVEPOINT s", FINISH, IMMEDIATE, "ROLLBACK TO s"], EARLY_COMMIT),
         }
         for db in self.databases():
             for name, (statements, error) in mistakes.items():
@@ -382,16 +386,18 @@ class EarlyCommits(PostgreSQLCase):
                     self.assertEqual(self.contents(), ({"s:a": "7:0:0"}, 0))
         self.reset()
         superuser = PostgreSQLDatabase(self.server, "shop", role="postgres")
-        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, "SET session_replication_role = replica", ADVANCE, db=superuser)
+        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, "SET session_replication_role = replica", BEGIN, db=superuser)
 
     def test_correct_handlers_commit(self):
         handlers = {
-            "plain": ([ADVANCE, RECORD, FINISH], SPLIT),
-            "savepoint for a record": ([ADVANCE, "SAVEPOINT s", "SELECT 1 / 0", "ROLLBACK TO s", RECORD, FINISH], SPLIT),
-            "nested block": (["SAVEPOINT s", ADVANCE, RECORD, FINISH, "RELEASE s"], SPLIT),
-            "immediate before advance": ([IMMEDIATE, ADVANCE, RECORD, FINISH], SPLIT),
-            "immediate after advance": ([ADVANCE, IMMEDIATE, "SET CONSTRAINTS ALL DEFERRED", RECORD, IMMEDIATE, FINISH, IMMEDIATE], SPLIT),
-            "partial acceptance": ([ADVANCE, RECORD, ACCEPT_PART, IMMEDIATE, FINISH], SPLIT | {"s:a": "7:0:1"}),
+            "plain": ([BEGIN, RECORD, FINISH], SPLIT),
+            "savepoint for a record": ([BEGIN, "SAVEPOINT s", "SELECT 1 / 0", "ROLLBACK TO s", RECORD, FINISH], SPLIT),
+            "nested block": (["SAVEPOINT s", BEGIN, RECORD, FINISH, "RELEASE s"], SPLIT),
+            "write after finish, as a flush": ([BEGIN, FINISH, RECORD], SPLIT),
+            "immediate before begin": ([IMMEDIATE, BEGIN, RECORD, FINISH], SPLIT),
+            "immediate after begin": ([BEGIN, IMMEDIATE, "SET CONSTRAINTS ALL DEFERRED", RECORD, IMMEDIATE, FINISH, IMMEDIATE], SPLIT),
+            "partial acceptance": ([BEGIN_RECORDS, RECORD, IMMEDIATE, "SELECT pyramid_finish(before_offset => 1)"], {"s:a": "7:1:1"}),
+            "the offset of a split": ([BEGIN, RECORD, "SELECT pyramid_finish(0)"], SPLIT),
         }
         for db in self.databases():
             for name, (statements, positions) in handlers.items():
@@ -400,16 +406,55 @@ class EarlyCommits(PostgreSQLCase):
                     self.handle(*statements, db=db)
                     self.assertEqual(self.contents(), (positions, 1))
 
-    def test_finish_is_optional_if_nothing_is_stored(self):
-        for base in [PROBE, "7:0:0"]:
-            for finish in [[], [FINISH]]:
-                self.handle(f"""SELECT pyramid_advance('s:a', '{base}', '{{"s:a": "{base}"}}')""", *finish)
+    def test_finish_returns_the_outcome(self):
+        for begin, offset, outcome, stored in [
+            (BEGIN_RECORDS, "", "accepted 7:1:9", "7:1:9"),
+            (BEGIN_RECORDS, "NULL", "accepted 7:1:9", "7:1:9"),
+            (BEGIN_RECORDS, "9", "accepted 7:1:9", "7:1:9"),
+            (BEGIN_RECORDS, "0", "accepted 7:1:0", "7:1:0"),
+            (BEGIN_CHECK, "", "accepted 7:0:0", "7:0:0"),
+            (BEGIN_PROBE, "5", "stored 7:0:0", "7:0:0"),
+            ("SELECT pyramid_begin('2.any later format')", "", "outdated", "7:0:0"),
+        ]:
+            self.reset()
+            self.assertEqual(self.handle(begin, f"SELECT pyramid_finish({offset})"), f"pyramid 1 {outcome}")
+            self.assertEqual(positions_of(self.db), {"s:a": stored})
+
+    def test_second_push_in_a_transaction_ends_the_session(self):
+        self.server.admin.query("CREATE ROLE tenant; GRANT tenant TO app")
+        self.db.query("GRANT ALL ON pyramid_positions, invoices TO tenant")
+        for statements in [
+            [BEGIN, RECORD, BEGIN_FIRST],
+            [BEGIN, RECORD, FINISH, BEGIN_PROBE],
+            [BEGIN_PROBE, FINISH, BEGIN],
+            ["SET ROLE tenant", BEGIN, BEGIN_FIRST],
+            ["SET statement_timeout = '900ms'", BEGIN_CHECK, BEGIN_FIRST],
+        ]:
+            with self.subTest(statements):
+                self.assertRaises(errors.AdminShutdown, self.handle, *statements)
+                self.assertEqual(self.contents(), ({"s:a": "7:0:0"}, 0))
+        self.assertEqual(self.logged().count("two pushes share one transaction"), 5)
+
+    def test_test_tickets_share_a_transaction(self):
+        def handle(ticket, finish=FINISH):
+            if matched := connection.execute("SELECT pyramid_begin(%s)", [ticket]).fetchone()[0]:
+                connection.execute(RECORD)
+            connection.execute(finish)
+            return matched
+
+        with self.db.connect(autocommit=False) as connection:
+            connection.execute(RECORD)
+            first, second, third = (connection.execute("SELECT pyramid_test_ticket()").fetchone()[0] for _ in range(3))
+            results = [handle(first), handle(second), handle(first), handle(third, "SELECT pyramid_finish(1)")]
+            connection.execute(IMMEDIATE)
+        self.assertEqual(results, [True, True, False, True])
+        self.assertEqual((positions_of(self.db)["s:a"], self.contents()[1]), ("7:0:0", 4))
 
     def test_next_transaction_of_a_connection_starts_afresh(self):
-        push = [ADVANCE, FINISH, "COMMIT"]
-        self.assertRaisesRegex(psycopg.DatabaseError, NO_ADVANCE, self.handle, *push, FINISH)
-        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, *push, BEGIN, ACCEPT_PART)
-        self.handle(ACCEPT_PART, "ROLLBACK", "UPDATE pyramid_positions SET position = 'manual'")
+        push = [BEGIN_PROBE, FINISH, "COMMIT", BEGIN, FINISH, "COMMIT"]
+        self.assertRaisesRegex(psycopg.DatabaseError, NO_BEGIN, self.handle, *push, FINISH)
+        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, *push, BEGIN_FIRST)
+        self.handle(BEGIN_FIRST, "ROLLBACK", "UPDATE pyramid_positions SET position = 'manual'")
         self.assertEqual(positions_of(self.db), dict.fromkeys(SPLIT, "manual"))
 
     def test_restore_keeps_the_positions_and_the_guard(self):
@@ -417,7 +462,7 @@ class EarlyCommits(PostgreSQLCase):
         run(program("pg_dump"), "--format=custom", "--file", archive, self.db.url)
         self.db = self.server.create_database("restored")
         run(program("pg_restore"), "--single-transaction", "--dbname", self.db.url, archive)
-        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, ADVANCE)
+        self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, BEGIN)
         self.db.migrate()
         self.assertEqual(positions_of(self.db), {"s:a": "7:0:0"})
 
@@ -432,15 +477,15 @@ class EarlyCommits(PostgreSQLCase):
         source.query("CREATE PUBLICATION positions FOR TABLE pyramid_positions")
         PostgreSQLDatabase(copy.server, "shop", role="postgres").query(f"CREATE SUBSCRIPTION copy CONNECTION '{source.url}' PUBLICATION positions")
         self.until("the table is copied", lambda: positions_of(copy))
-        self.handle(ADVANCE, FINISH)
+        self.handle(BEGIN, FINISH)
         self.until("the push is copied", lambda: positions_of(copy) == SPLIT)
 
     def test_push_fails_without_the_trigger(self):
         for statement in ["ALTER TABLE pyramid_positions DISABLE TRIGGER USER", "DROP TRIGGER pyramid_guard ON pyramid_positions"]:
             self.db.query(statement)
-            self.assertRaisesRegex(psycopg.DatabaseError, "Apply the migration", self.handle, ADVANCE, FINISH)
+            self.assertRaisesRegex(psycopg.DatabaseError, "Apply the migration", self.handle, BEGIN, FINISH)
             self.db.migrate()
-            self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, ADVANCE)
+            self.assertRaisesRegex(psycopg.DatabaseError, EARLY_COMMIT, self.handle, BEGIN)
 
 
 class MissingTable(PostgreSQLCase):
@@ -451,7 +496,7 @@ class MissingTable(PostgreSQLCase):
         self.db.migrate()
 
     def test_dropped_table_can_be_rebuilt(self):
-        self.handle(ADVANCE, RECORD, FINISH)
+        self.handle(BEGIN, RECORD, FINISH)
         self.db.query("DROP TABLE pyramid_positions")
         self.assertRaisesRegex(RuntimeError, DROPPED, self.db.migrate)
         self.db.run_script(*code_blocks(CHANGE_GUIDE, "Recover from a dropped table"))
@@ -460,10 +505,36 @@ class MissingTable(PostgreSQLCase):
 
     def test_table_from_a_downgrade_is_refused(self):
         self.db.query("DROP TABLE pyramid_positions; CREATE TABLE pyramid_positions (name text PRIMARY KEY, position text NOT NULL)")
-        self.assertRaisesRegex(psycopg.DatabaseError, "Apply the migration", self.handle, ADVANCE)
+        self.assertRaisesRegex(psycopg.DatabaseError, "Apply the migration", self.handle, BEGIN)
         self.assertRaisesRegex(RuntimeError, DROPPED, self.db.migrate)
         self.db.run_script(*code_blocks(CHANGE_GUIDE, "Recover from a dropped table"))
         self.db.migrate()
+
+    def test_table_of_another_tool_is_refused_with_a_remedy(self):
+        for number, (change, difference) in enumerate([
+            ("pyramid_outbox ALTER id DROP IDENTITY", "the column id"),
+            ("pyramid_outbox ALTER mark DROP DEFAULT", "the column mark"),
+            ("pyramid_outbox_batches DROP CONSTRAINT pyramid_outbox_batches_pkey", "the primary key"),
+            ("pyramid_positions ALTER name TYPE varchar(255)", "the column name"),
+        ]):
+            # Such a tool copies the tables, but no function and no trigger.
+            db = self.server.create_database(f"copy{number}")
+            schema = run(program("pg_dump"), "--schema-only", "--table=pyramid_*", self.db.url)
+            db.run_script(re.sub(r"(?m)^(CREATE (CONSTRAINT )?TRIGGER|ALTER TABLE .* TRIGGER) .*", "", schema))
+            db.query(f"ALTER TABLE {change}")
+            with self.assertRaisesRegex(RuntimeError, f"differs from Pyramid's table in {difference}. A tool") as refusal:
+                db.migrate()
+            db.query(re.search("DROP TABLE .* CASCADE", str(refusal.exception))[0])
+            db.migrate()
+            self.handle(BEGIN_FIRST, "SELECT pyramid_publish('orders', value => 'tea')", FINISH, db=db)
+
+    def test_wrong_table_with_rows_is_never_dropped(self):
+        self.db.query("ALTER TABLE pyramid_positions ADD note text")
+        self.db.migrate()
+        self.db.query("ALTER TABLE pyramid_positions ALTER position DROP NOT NULL")
+        with self.assertRaisesRegex(RuntimeError, "the column position.*correct the table with ALTER TABLE") as refusal:
+            self.db.migrate()
+        self.assertNotIn("DROP TABLE", str(refusal.exception))
 
     def test_earlier_schema_hides_the_table_only_on_request(self):
         # The default search_path starts with the schema that is named after the role.

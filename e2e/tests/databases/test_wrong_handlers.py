@@ -75,6 +75,20 @@ class Verdicts(TestCase):
     def test_rejection_without_a_rollback_fails(self):
         self.assert_first_fix("DoesNotRollBack", "Roll back the transaction before you reject")
 
+    def test_shared_connection_fails(self):
+        self.assert_first_fix("SharesOneConnection", "a connection of its own")
+
+    def test_shared_connection_that_reconnects_fails(self):
+        self.assert_first_fix("SharesAndReconnects", "a connection of its own")
+
+    def test_dropped_bad_record_fails(self):
+        test_app = self.start_test_app(HANDLERS, "DropsBadRecords")
+        output = test_app.stdout.read().decode()
+        [rule] = [rule for rule in map(json.loads, output.splitlines()) if rule["state"] != "ok"]
+        self.assertEqual((rule["state"], test_app.wait()), ("failed", 3), rule)
+        self.assertIn("do not leave it out", rule["fix"])
+        self.assertNotIn("--never-rejects", output + self.logged())
+
     def test_short_column_fails(self):
         self.db.query("ALTER TABLE pyramid_positions ALTER name TYPE varchar(774)")
         self.assert_first_fix("Correct", "Allow 775 bytes")

@@ -4,9 +4,10 @@ import json
 import os
 import sys
 import threading
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from psycopg.types.json import Jsonb
+import psycopg
 from psycopg_pool import ConnectionPool
 
 SELECT = "SELECT position FROM pyramid_positions WHERE name = %(cursor)s"
@@ -106,20 +107,53 @@ class DoesNotRollBack(Correct):
         pass
 
 
-class WritesOnAnotherConnection(Correct):
-    """Uses Pyramid's functions, but sends its own statements to the pool."""
+class UsesTheTicket(Correct):
+    """This one is correct too. It calls Pyramid's functions, and fails the push of a bad record."""
 
-    def matches(self, db, push):
-        db.execute("SELECT pyramid_begin(%(timeout_ms)s)", push)
-        arguments = [push["cursor"], push["base"], Jsonb(push["positions"])]
-        return db.execute("SELECT matched FROM pyramid_advance(%s, %s, %s)", arguments).fetchone()[0]
+    def connection(self):
+        return self.pool.connection()
 
+    def parse(self, records):
+        return [json.loads(record["value"]) for record in records]
+
+    def handle(self, push):
+        with self.connection() as db:
+            if db.execute("SELECT pyramid_begin(%(ticket)s)", push).fetchone()[0]:
+                self.apply(db, self.parse(push["records"]))
+            return 200, db.execute("SELECT pyramid_finish()").fetchone()[0]
+
+
+class WritesOnAnotherConnection(UsesTheTicket):
     def apply(self, db, orders):
         with self.pool.connection() as other:
             super().apply(other, orders)
 
-    def store(self, db, push):
-        db.execute("SELECT pyramid_finish()")
+
+class SharesOneConnection(UsesTheTicket):
+    def __init__(self):
+        self.db = psycopg.connect(os.environ["DATABASE_URL"])
+
+    @contextmanager
+    def connection(self):
+        db = self.db
+        try:
+            yield db
+            db.commit()
+        except Exception:
+            db.rollback()
+            raise
+
+
+class SharesAndReconnects(SharesOneConnection):
+    def connection(self):
+        if self.db.closed:
+            self.db = psycopg.connect(os.environ["DATABASE_URL"])
+        return super().connection()
+
+
+class DropsBadRecords(UsesTheTicket):
+    def parse(self, records):
+        return super().parse(record for record in records if record["value"].startswith("{"))
 
 
 class Request(BaseHTTPRequestHandler):
@@ -129,7 +163,7 @@ class Request(BaseHTTPRequestHandler):
     def do_POST(self):
         push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         try:
-            response = (403, {}) if "Origin" in self.headers else handler.handle(push)
+            response = (403, {}) if "Origin" in self.headers else handler.handle(push | {"ticket": self.headers["Pyramid-Ticket"]})
         except Exception as error:
             response = (500, repr(error))
         self.respond(*response)

@@ -13,6 +13,7 @@ import tempfile
 import time
 import unittest
 import uuid
+from base64 import b64encode
 from pathlib import Path
 
 import httpx
@@ -20,6 +21,14 @@ import httpx
 ROOT = Path(__file__).resolve().parents[3]
 RECIPES = ROOT / "docs/examples/recipes"
 DEADLINE_SECONDS = 120
+
+
+def ticket(cursor, base, positions, timeout_ms=DEADLINE_SECONDS * 1000, revision=1):
+    """Returns the ticket of a push, as a pusher that needs this revision of the SQL would."""
+    cursors = {position: [name for name in positions if positions[name] == position] for position in positions.values()}
+    push = {"prefix": "", "cursor": cursor, "base": base, "next": (len(positions) > 1 and base) or positions.get(cursor),
+            "positions": cursors, "timeout_ms": timeout_ms}
+    return f"{revision}.{b64encode(json.dumps(push).encode()).decode()}"
 
 
 class TestCase(unittest.TestCase):

@@ -10,11 +10,10 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby
 from pathlib import Path
-from types import SimpleNamespace
 
 import psycopg
 
-from harness import RECIPES, TestCase
+from harness import RECIPES, TestCase, ticket
 
 ACCOUNTS = [f"account-{n}" for n in range(10_000)]
 OPENING_CENTS = 100
@@ -124,13 +123,14 @@ class Bank(TestCase):
         bank = runpy.run_path(RECIPES / "bank.py")
         self.addCleanup(bank["pool"].close)
         self.addCleanup(bank["pyramid"].close)
-        first = {"cursor": "s:a", "base": None, "next": "1:0:0", "positions": {"s:a": "1:0:0"}, "records": [], "timeout_ms": 600_000}
+        first = {"cursor": "s:a", "base": None, "next": "1:0:0", "positions": {"s:a": "1:0:0"}, "records": []}
         for error, change in [
             ("cannot be split", {"positions": {"s:a": "1:0:9007199254740002", "s:a#0/2": "1:0:0", "s:a#1/2": "1:0:0"}}),
             ("needs every event", {"omitted": {"cause": "skipped", "position": "1:0:0"}}),
             ("needs the first events", {"next": "1:0:10", "positions": {"s:a": "1:0:10"}}),
         ]:
-            self.assertRaisesRegex(RuntimeError, error, bank["project"], first | change, SimpleNamespace(headers={}))
+            push = first | change
+            self.assertRaisesRegex(RuntimeError, error, bank["project"], push, ticket("s:a", None, push["positions"]))
         self.assertEqual(self.db.execute("SELECT * FROM pyramid_positions").fetchall(), [])
 
     def test_no_command_stops_the_projection(self):

@@ -19,7 +19,7 @@ TEST_APP = ["pyramid", "test-app", "http://127.0.0.1:8081/", "--record", '{"orde
 SECOND_TARGET = "http://127.0.0.1:8082/"
 COUNT = "--count-command=curl -s 127.0.0.1:8081"
 RESTART_RULE = "The position survives a restart"
-ROLLBACK_RULE = "A push that fails has no effect"
+ROLLBACK_RULE = "A bad record is refused, and its push has no effect"
 DUPLICATE_RULE = "A duplicate record is committed or refused"
 
 
@@ -319,7 +319,7 @@ class Handlers(TestCase):
         rules = [json.loads(line) for line in result.stdout.splitlines()]
         states = {rule["check"]: rule["state"] for rule in rules if rule["state"] != "ok"}
         code = 3 if "failed" in states.values() else 4 if states else 0
-        self.assertEqual((len(rules), result.returncode), (27 if "--never-rejects" in flags else 28, code), result)
+        self.assertEqual((len(rules), result.returncode), (28 if "--never-rejects" in flags else 29, code), result)
         self.assertIn("warning: this writes", result.stderr)
         self.assertIn({0: "\nPASSED: ", 3: "\nFAILED: ", 4: "\nINCOMPLETE: "}[code], result.stderr)
         ending = "".join(f"Not checked: {rule['check']}: {rule['message']}\n" for rule in rules if rule["state"] == "not_checked")
@@ -406,7 +406,7 @@ class Handlers(TestCase):
             (HasOnePosition, "Each stream has its own position"),
             (RestartsWithEachPusher, "The first push stores a position, once"),
             (Has32BitOffsets, "Large offsets are exact"),
-            (DoesNotRollBack, "A push that fails has no effect"),
+            (DoesNotRollBack, "A bad record is refused, and its push has no effect"),
             (CatchesADuplicateKey, DUPLICATE_RULE),
             (CommitsARefusal, DUPLICATE_RULE),
             (AppliesTenRecords, "Records are accepted"),

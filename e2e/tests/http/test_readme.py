@@ -7,7 +7,7 @@ import re
 import httpx
 import psycopg
 
-from harness import RECIPES, ROOT, TestCase
+from harness import RECIPES, ROOT, TestCase, ticket
 
 README = (ROOT / "README.md").read_text()
 
@@ -62,10 +62,11 @@ class Handler(TestCase):
         self.append_orders()
         self.assert_exact()
 
-        forged = {"cursor": "forged", "base": None, "next": "1:0:1", "positions": {"forged": "1:0:1"}, "timeout_ms": 30_000,
-                  "records": [{"offset": 0, "value": '{"customer":"eve","cents":1}'}]}
-        response = httpx.post("http://127.0.0.1:8081/", json=forged, headers={"Origin": "https://example.com"})
-        self.assertEqual(response.status_code, 403)
+        # A web page can send a ticket in the URL or the body, but not in a header.
+        fields = {"pyramid_ticket": ticket("forged", None, {"forged": "1:0:1"})}
+        forged = fields | {"records": [{"offset": 0, "value": '{"customer":"eve","cents":1}'}]}
+        response = httpx.post("http://127.0.0.1:8081/", params=fields, json=forged, headers={"Origin": "https://example.com"})
+        self.assertEqual(response.status_code, 422)
 
         self.interrupt_push(lambda session: self.db.execute("SELECT pg_terminate_backend(%s)", [session]))
         self.assert_exact()

@@ -17,7 +17,7 @@ import yaml
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from harness import DEADLINE_SECONDS, RECIPES, ROOT, TestCase
+from harness import DEADLINE_SECONDS, RECIPES, ROOT, TestCase, ticket
 
 ORDERS = [json.dumps({"customer": f"c{n % 7}", "cents": n * 37 % 10_000, "n": n}) for n in range(2000)]
 PARKING_CURSORS = {"orders": "billing:orders", "orders-parked": "repair:orders-parked"}
@@ -250,8 +250,7 @@ class Recipes(TestCase):
         with mock.patch("uvicorn.run"):
             recipe = runpy.run_path(RECIPES / "parallel.py")
         self.addCleanup(recipe["pool"].close)
-        push = {"cursor": "orders", "base": None, "next": "end", "positions": {"orders": "end"}, "timeout_ms": DEADLINE_SECONDS * 1000,
-                "records": [{"value": it} for it in ORDERS[:21]]}
+        push = {"records": [{"value": it} for it in ORDERS[:21]]}
         all_customers = threading.Barrier(7, timeout=DEADLINE_SECONDS)
 
         def handle(failing):
@@ -262,7 +261,7 @@ class Recipes(TestCase):
                 return "{}"
 
             with mock.patch.dict(recipe["handle"].__globals__, price=price):
-                recipe["handle"](push, mock.Mock(headers={}))
+                recipe["handle"](push, ticket("orders", None, {"orders": "7:0:21"}))
 
         def row_counts():
             return [db.execute(f"SELECT FROM {table}").rowcount for table in ["pyramid_positions", "invoices"]]

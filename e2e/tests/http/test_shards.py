@@ -9,13 +9,34 @@ from contextlib import contextmanager
 from unittest import mock
 
 import psycopg
+from fastapi.testclient import TestClient
 
-from harness import DEADLINE_SECONDS, RECIPES, ROOT, TestCase
+from harness import RECIPES, ROOT, TestCase, ticket
 
 SPLIT_MARKER = 9007199254740000
 # The waits only make the tests slow.
 HANDLER = (RECIPES / "parallel.py").read_text().replace("sleep(0.02)", "sleep(0.0002)")
-WITHOUT_POSITIONS = HANDLER.replace('push["positions"]', '{push["cursor"]: push["next"]}')
+# Only a handler with its own SQL can ignore a field of the push.
+WITHOUT_POSITIONS = """
+import os, flask, psycopg
+
+app = flask.Flask(__name__)
+
+@app.post("/")
+def handle():
+    push = flask.request.json
+    with psycopg.connect(os.environ["DATABASE_URL"]) as db:
+        db.execute("LOCK pyramid_positions; CREATE TABLE IF NOT EXISTS invoices (id bigserial PRIMARY KEY, invoice json)")
+        [stored] = db.execute("SELECT max(position) FROM pyramid_positions WHERE name = %s", [push["cursor"]]).fetchone()
+        if stored != push["base"]:
+            return {"position": stored}, 409
+        db.cursor().executemany("INSERT INTO invoices (invoice) VALUES (%s)", [[it["value"]] for it in push["records"]])
+        db.execute("INSERT INTO pyramid_positions VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET position = excluded.position",
+                   [push["cursor"], push["next"]])
+    return {"position": push["next"]}
+
+app.run("127.0.0.1", 8081)
+"""
 WITHOUT_CURSOR = WITHOUT_POSITIONS.replace('push["cursor"]', '"billing:orders"')
 
 
@@ -145,11 +166,11 @@ class Recipes(Database):
             recipe = runpy.run_path(RECIPES / name)
         self.addCleanup(recipe["pool"].close)
 
-        def push(shard, base, end, records=(), **fields):
+        def push(shard, base, end, records=(), positions=None, **fields):
             cursor = f"billing:{shard}"
-            body = {"subscription": "billing", "stream": shard.split("#")[0], "cursor": cursor, "base": base, "next": end,
-                    "positions": {cursor: end}, "records": records, "timeout_ms": DEADLINE_SECONDS * 1000}
-            return getattr(recipe["handle"](body | fields, mock.Mock(headers={})), "status_code", 200)
+            body = {"subscription": "billing", "stream": shard.split("#")[0], "records": records} | fields
+            headers = {"Pyramid-Ticket": ticket(cursor, base, positions or {cursor: end})}
+            return TestClient(recipe["pushes"]).post("/", json=body, headers=headers).status_code
 
         return push
 

@@ -719,6 +719,11 @@ spec:
                 description: The number of Pods with a connected pusher.
                 format: int32
                 type: integer
+              sqlWarning:
+                description: >-
+                  A Pod whose PostgreSQL has an outdated revision of Pyramid's SQL, and how to
+                  upgrade it.
+                type: string
               streamCount:
                 description: The number of Streams that the Subscription currently selects.
                 format: int32

@@ -20,9 +20,6 @@ use crate::connection::{self, Connection};
 use crate::round::Successor;
 use crate::status::{Backlog, NOT_INSTALLED, Problem};
 
-/// The version of the functions that this build calls.
-const SQL_VERSION: u32 = 1;
-
 /// The time after which the schema is looked up again, because a migration may have added a closer one.
 const SCHEMA_TTL: Duration = Duration::from_secs(60);
 
@@ -75,6 +72,14 @@ pub(crate) struct TableState {
     pub(crate) needs_expiry: bool,
 }
 
+/// The result of a poll.
+#[derive(Debug)]
+pub(crate) struct Poll {
+    /// The revision of Pyramid's SQL that is installed.
+    pub(crate) revision: u32,
+    pub(crate) streams: Vec<PolledStream>,
+}
+
 /// One row of a poll's result.
 #[derive(Debug)]
 pub(crate) struct PolledStream {
@@ -97,12 +102,21 @@ impl Database {
         &self,
         streams: &[(&str, Option<String>)],
         with_backlog: bool,
-    ) -> Result<Vec<PolledStream>, Problem> {
+    ) -> Result<Poll, Problem> {
         let names = array(streams.iter().map(|(name, _)| Some(*name)));
         let cursors = array(streams.iter().map(|(_, cursor)| cursor.as_deref()));
-        let call =
-            format!("pyramid_outbox_poll({SQL_VERSION}, {names}, {cursors}, {with_backlog})");
-        self.call(&call).await?.iter().map(parse_poll).collect()
+        let mut session = self.session.lock().await;
+        let schema = session.schema().await?;
+        let statement = format!(
+            "SELECT {schema}.pyramid_revision() AS revision, * \
+             FROM {schema}.pyramid_outbox_poll({names}, {cursors}, {with_backlog})"
+        );
+        let rows = session.query(&statement).await?;
+        let first = rows.first().ok_or_else(|| unexpected("revision"))?;
+        Ok(Poll {
+            revision: required(first, "revision")?,
+            streams: rows.iter().map(parse_poll).collect::<Result<_, _>>()?,
+        })
     }
 
     /// Returns what follows `cursor`, and forms a batch if rows are waiting.
@@ -369,12 +383,6 @@ fn parse_row(row: &tokio_postgres::Row) -> Result<Row, tokio_postgres::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::SQL;
-
-    #[test]
-    fn migration_has_the_version_that_is_called() {
-        assert!(SQL.contains(&format!("own_version CONSTANT integer := {SQL_VERSION};")));
-    }
 
     #[test]
     fn quotes_and_backslashes_cannot_end_a_literal() {

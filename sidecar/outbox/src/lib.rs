@@ -25,7 +25,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use pyramid_protocol::StreamName;
+use pyramid_protocol::{SqlRevisions, StreamName};
 use pyramid_runtime::Budget;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -37,7 +37,7 @@ pub use crate::sender::{Host, Route};
 use crate::sender::{Sender, Shared};
 pub use crate::status::{Backlog, Problem, Status, StreamStatus};
 
-/// The migration that creates the outbox's tables and functions.
+/// The part of `pyramid sql postgresql` that creates the outbox's tables and functions.
 pub const SQL: &str = include_str!("outbox.sql");
 
 /// The maximum number of streams that one pusher sends. Each poll asks about all of them.
@@ -54,6 +54,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn run(
     host: Arc<dyn Host>,
     source: Source,
+    sql_revisions: SqlRevisions,
     streams: Vec<StreamName>,
     status: Status,
     stop: CancellationToken,
@@ -66,7 +67,7 @@ pub fn run(
             status,
             stop,
         };
-        let mut poller = Poller::new(&shared.database, &shared.status);
+        let mut poller = Poller::new(&shared.database, &shared.status, sql_revisions);
         let senders: FuturesUnordered<_> = streams
             .into_iter()
             .map(|stream| {

@@ -1,35 +1,6 @@
--- Pyramid's outbox, for PostgreSQL 13 or later. It needs no superuser, and applying it again keeps
--- the rows. Publish a record in the transaction that changes your tables:
---
---   SELECT pyramid_publish('orders', key => 'customer-4711', value => 'tea');
---
--- If the application or the pusher has another role:
---
---   GRANT INSERT ON pyramid_outbox TO application;
---   GRANT SELECT, INSERT, UPDATE, DELETE ON pyramid_outbox, pyramid_outbox_batches TO pusher;
---   GRANT SELECT ON pyramid_outbox_settings TO pusher;
---
--- See docs/guides/outbox.md.
+-- The outbox. Every revision keeps the functions that the supported older pushers call.
 
-DO $migration$
-DECLARE
-    existing_schema name;
-    entry_point record;
-BEGIN
-
-PERFORM pg_advisory_xact_lock(hashtextextended('pyramid migration', 0));
-
-SELECT nspname INTO existing_schema FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
-WHERE pg_class.oid = to_regclass('pyramid_outbox');
-IF existing_schema <> current_schema() THEN
-    RAISE duplicate_table USING MESSAGE =
-        'a new pyramid_outbox in the schema ' || quote_ident(current_schema()) || ' would hide the one in '
-        || quote_ident(existing_schema) || '. To keep its rows, first run SET search_path = '
-        || quote_ident(existing_schema) || '. Only for another application, run SET search_path = '
-        || quote_ident(current_schema());
-END IF;
-
-CREATE TABLE IF NOT EXISTS pyramid_outbox (
+PERFORM pyramid_create_table('pyramid_outbox', $table$(
     stream text COLLATE "C" NOT NULL,
     key bytea NOT NULL DEFAULT '',
     value bytea NOT NULL,
@@ -40,12 +11,12 @@ CREATE TABLE IF NOT EXISTS pyramid_outbox (
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     -- The number of the row's batch, or NULL while it waits for one.
     batch bigint
-);
+)$table$);
 
 -- The batches of a stream form a chain. A batch never changes its predecessor or gains a row, and the
 -- stream's cursor is the name of its last one. If that name is in this table, the stream therefore
 -- has the rows up to that batch, and no later ones. The oldest batch has no rows.
-CREATE TABLE IF NOT EXISTS pyramid_outbox_batches (
+PERFORM pyramid_create_table('pyramid_outbox_batches', $table$(
     stream text COLLATE "C",
     number bigint,
     -- The number, a colon and a UUID, whose first eight digits are the same in the whole chain.
@@ -61,9 +32,9 @@ CREATE TABLE IF NOT EXISTS pyramid_outbox_batches (
     -- Whether the cursor has ever named this batch. It is only maintained for batch 1.
     was_sent boolean NOT NULL DEFAULT false,
     PRIMARY KEY (stream, number)
-);
+)$table$);
 
-CREATE TABLE IF NOT EXISTS pyramid_outbox_settings (
+PERFORM pyramid_create_table('pyramid_outbox_settings', $table$(
     -- Each database that feeds a stream needs its own cursor there.
     cursor text NOT NULL DEFAULT 'outbox' CHECK (cursor ~ '^[A-Za-z0-9_.-]{1,128}$' AND cursor <> 'outbox-paused'),
     -- How long a row stays after it was archived. A copy of the Writer's bucket must not lag by more.
@@ -71,7 +42,7 @@ CREATE TABLE IF NOT EXISTS pyramid_outbox_settings (
     -- The name of each chain's first batch is derived from this, so a backup from before then finds it.
     database_id uuid NOT NULL DEFAULT gen_random_uuid(),
     is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row)
-);
+)$table$);
 
 IF NOT EXISTS (SELECT FROM pyramid_outbox_settings) THEN
     INSERT INTO pyramid_outbox_settings DEFAULT VALUES ON CONFLICT DO NOTHING;
@@ -456,13 +427,12 @@ END $$;
 
 -- Returns what there is to do for each stream, and changes nothing. `cursors` has the last values
 -- that the caller has read, or NULL. `with_backlog` adds the unsent rows, also those of other streams.
-CREATE OR REPLACE FUNCTION pyramid_outbox_poll(version integer, streams text[], cursors text[], with_backlog boolean)
+CREATE OR REPLACE FUNCTION pyramid_outbox_poll(streams text[], cursors text[], with_backlog boolean)
 RETURNS TABLE (
     stream text, cursor_name text, last_batch text, has_waiting boolean, needs_expiry boolean,
     unsent_rows bigint, oldest_age_ms bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
-    own_version CONSTANT integer := 1;
     counted_rows_max CONSTANT integer := 10000;
     other_streams_max CONSTANT integer := 100;
     settings CONSTANT pyramid_outbox_settings := pyramid_outbox_check();
@@ -472,10 +442,6 @@ DECLARE
     last_archived_at timestamptz;
     sent bigint;
 BEGIN
-    IF version <> own_version THEN
-        RAISE object_not_in_prerequisite_state USING MESSAGE =
-            concat('the outbox has version ', own_version, ', but this pusher needs version ', version);
-    END IF;
     cursor_name := settings.cursor;
 
     -- Each step reads one index entry, however many rows a stream has.
@@ -519,20 +485,22 @@ BEGIN
     END LOOP;
 END $$;
 
-FOR entry_point IN
-    SELECT pg_proc.oid::regprocedure AS signature, proname FROM pg_proc JOIN pg_namespace ON pg_namespace.oid = pronamespace
-    WHERE nspname = current_schema() AND proname IN (
-        'pyramid_publish', 'pyramid_outbox_poll', 'pyramid_outbox_next_batch', 'pyramid_outbox_records',
-        'pyramid_outbox_store_batch', 'pyramid_outbox_discard', 'pyramid_outbox_expire', 'pyramid_outbox_guard'
-    )
-LOOP
-    -- The functions find their tables whatever the caller's search_path is.
-    EXECUTE 'ALTER FUNCTION ' || entry_point.signature || ' SET search_path = ' || quote_ident(current_schema()) || ', pg_temp';
-    -- The statistics of a queue are always out of date, and can make a full scan look cheap.
-    IF entry_point.proname <> 'pyramid_publish' THEN
-        EXECUTE 'ALTER FUNCTION ' || entry_point.signature
-            || ' SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET lock_timeout = 1500';
-    END IF;
-END LOOP;
-
-END $migration$;
+DECLARE
+    entry_point record;
+BEGIN
+    FOR entry_point IN
+        SELECT pg_proc.oid::regprocedure AS signature, proname FROM pg_proc JOIN pg_namespace ON pg_namespace.oid = pronamespace
+        WHERE nspname = current_schema() AND proname IN (
+            'pyramid_publish', 'pyramid_outbox_poll', 'pyramid_outbox_next_batch', 'pyramid_outbox_records',
+            'pyramid_outbox_store_batch', 'pyramid_outbox_discard', 'pyramid_outbox_expire', 'pyramid_outbox_guard'
+        )
+    LOOP
+        -- The functions find their tables whatever the caller's search_path is.
+        EXECUTE 'ALTER FUNCTION ' || entry_point.signature || ' SET search_path = ' || quote_ident(current_schema()) || ', pg_temp';
+        -- The statistics of a queue are always out of date, and can make a full scan look cheap.
+        IF entry_point.proname <> 'pyramid_publish' THEN
+            EXECUTE 'ALTER FUNCTION ' || entry_point.signature
+                || ' SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET lock_timeout = 1500';
+        END IF;
+    END LOOP;
+END;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pyramid_protocol::StreamName;
+use pyramid_protocol::{SqlRevisions, StreamName};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::database::{Database, PolledStream, TableState};
-use crate::status::{Problem, ProblemLog, Status};
+use crate::database::{Database, Poll, PolledStream, TableState};
+use crate::status::{NOT_INSTALLED, Problem, ProblemLog, Status};
 
 /// A row waits for half of this on average. An idle pusher stays below ten queries per second.
 const POLL_INTERVAL: Duration = Duration::from_millis(110);
@@ -23,6 +23,7 @@ const UNSERVED_REMEDY: &str = "unless other Pods send it, add it to the outbox's
 pub(crate) struct Poller<'a> {
     database: &'a Database,
     status: &'a Status,
+    sql_revisions: SqlRevisions,
     streams: Vec<PolledSender>,
     errors: ProblemLog,
     unserved: ProblemLog,
@@ -43,10 +44,15 @@ pub(crate) struct PollerLink {
 }
 
 impl<'a> Poller<'a> {
-    pub(crate) fn new(database: &'a Database, status: &'a Status) -> Self {
+    pub(crate) fn new(
+        database: &'a Database,
+        status: &'a Status,
+        sql_revisions: SqlRevisions,
+    ) -> Self {
         Self {
             database,
             status,
+            sql_revisions,
             streams: Vec::new(),
             errors: ProblemLog::default(),
             unserved: ProblemLog::default(),
@@ -80,7 +86,8 @@ impl<'a> Poller<'a> {
                 .iter()
                 .map(|it| (it.stream.as_str(), it.cursor.borrow().clone()))
                 .collect();
-            match self.database.poll(&streams, with_backlog).await {
+            let result = self.database.poll(&streams, with_backlog).await;
+            match result.and_then(|poll| self.check_revision(poll)) {
                 Ok(polled) => {
                     if with_backlog {
                         backlog_due_at = started_at + BACKLOG_INTERVAL;
@@ -98,6 +105,18 @@ impl<'a> Poller<'a> {
                 }
             }
         }
+    }
+
+    /// Reports an outdated revision. Returns the streams, unless the revision is too old to send them.
+    fn check_revision(&self, poll: Poll) -> Result<Vec<PolledStream>, Problem> {
+        let revisions = self.sql_revisions;
+        self.status
+            .set_sql_warning(revisions.warning(poll.revision));
+        if poll.revision < revisions.needed {
+            let advice = revisions.upgrade_advice(poll.revision);
+            return Err(Problem::new(NOT_INSTALLED, advice));
+        }
+        Ok(poll.streams)
     }
 
     fn report_backlogs(&mut self, polled: &[PolledStream]) {

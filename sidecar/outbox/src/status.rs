@@ -27,6 +27,7 @@ struct Reports {
     /// The result of the last poll, which also covers other streams.
     backlogs: BTreeMap<String, Backlog>,
     poll_error: Option<Problem>,
+    sql_warning: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -114,6 +115,24 @@ impl Status {
                 error: None,
             });
         own.chain(others).collect()
+    }
+
+    /// Returns how to upgrade Pyramid's SQL in the database, if the last poll found it outdated.
+    #[must_use]
+    pub fn sql_warning(&self) -> Option<String> {
+        self.0.lock().sql_warning.clone()
+    }
+
+    /// Logs a new warning once, because a Pod without a subscription has no other status.
+    pub(crate) fn set_sql_warning(&self, warning: Option<String>) {
+        let mut reports = self.0.lock();
+        if let Some(advice) = warning
+            .as_deref()
+            .filter(|_| reports.sql_warning != warning)
+        {
+            tracing::warn!(advice, "the SQL of the outbox is outdated");
+        }
+        reports.sql_warning = warning;
     }
 
     pub(crate) fn set_sender(&self, stream: &str, is_paused: Option<bool>, error: Option<Problem>) {

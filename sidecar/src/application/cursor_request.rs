@@ -52,8 +52,9 @@ pub(crate) fn empty(
         erased: None,
         cursor: key.position_name(),
         positions: [(key.position_name(), pb::Position::from(next))].into(),
-        // The client sets it when it sends the push.
+        // The client sets both when it sends the push.
         timeout_ms: 0,
+        ticket: String::new(),
     }
 }
 

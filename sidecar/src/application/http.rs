@@ -1,7 +1,7 @@
 //! Pushes to the application's HTTP handler, as described in `docs/reference/push-protocol.md`.
 //!
 //! A status alone never counts, because frameworks return 200, 409 and 422 for their own reasons.
-//! The body must name a position or an offset.
+//! The body must be a response of `pyramid_finish`, or name a position or an offset.
 //! The [`adapter`](super::adapter) shares only the connections.
 
 use std::fmt;
@@ -20,7 +20,7 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pyramid_protocol::PositionToken;
-use pyramid_protocol::json::{JsonPush, VERSION, VERSION_HEADER};
+use pyramid_protocol::json::{JsonPush, TICKET_HEADER, VERSION, VERSION_HEADER};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::{Connect, Connection};
@@ -28,6 +28,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::refusal::{Refusal, status_text};
+use super::ticket::{RENAMED_POSITION, USE_NEW_NAME, response_in_body};
 use super::{
     DisconnectCounter, Error, FixedHeaders, HealthCheck, InvalidTarget, SEE_LOG, TOO_LARGE, Target,
     response_with, root_cause,
@@ -270,8 +271,14 @@ impl HttpClient {
         }
     }
 
-    pub(super) async fn push(&self, body: Bytes) -> Result<pb::PushResponse, Error> {
+    pub(super) async fn push(
+        &self,
+        ticket: String,
+        body: Bytes,
+    ) -> Result<pb::PushResponse, Error> {
+        let ticket = HeaderValue::try_from(ticket).map_err(|_| Error::Corrupt)?;
         let mut headers = HeaderMap::new();
+        headers.insert(TICKET_HEADER, ticket);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         headers.insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
         let request = self.request(headers, body);
@@ -374,6 +381,12 @@ pub(crate) fn interpret(
     retry_after: Option<&str>,
     body: &[u8],
 ) -> Result<PushResult, &'static str> {
+    // Some frameworks respond to a POST with 201.
+    if status.is_success()
+        && let Some(text) = response_in_body(body)
+    {
+        return Ok(PushResult::SqlResponse(text));
+    }
     // Serde would also accept an array of the fields.
     let body = if body.trim_ascii_start().starts_with(b"{") {
         body
@@ -384,15 +397,13 @@ pub(crate) fn interpret(
     let stored = stored.map(|body| body.position.map(|token| pb::Position::from(token.0)));
     match (status.as_u16(), stored) {
         (200, Some(next @ Some(_))) => Ok(PushResult::Accepted(pb::Accepted { next })),
-        (200..300, _) => {
-            Err("this acknowledges nothing; return 200 with {\"position\": the stored `next`}")
-        }
+        (200..300, _) => Err(
+            "this acknowledges nothing; return only the text of pyramid_finish(), or without \
+             PostgreSQL, 200 with {\"position\": the stored `next`}",
+        ),
         (300..400, _) => Err("the pusher follows no redirect; configure the handler's exact path"),
         (409, Some(stored)) => Ok(PushResult::WrongOffset(pb::WrongOffset { stored })),
-        (409, None) if is_renamed(body) => Err(
-            "this subscription's positions were renamed, so use its new name; see \
-             docs/guides/change-a-database.md#rename-a-subscription",
-        ),
+        (409, None) if is_renamed(body) => Err(USE_NEW_NAME),
         (409, None) => Err("return 409 with {\"position\": the unchanged stored string, or null}"),
         (404 | 405, _) => Err("configure the path of the handler, which must accept POST"),
         (413, _) => Err(TOO_LARGE),
@@ -415,8 +426,10 @@ pub(crate) fn interpret(
 
 /// Returns whether a response has the position that a rename leaves under the old name.
 fn is_renamed(body: &[u8]) -> bool {
-    serde_json::from_slice::<serde_json::Value>(body)
-        .is_ok_and(|body| body.get("position").is_some_and(|it| it == "renamed"))
+    serde_json::from_slice::<serde_json::Value>(body).is_ok_and(|body| {
+        body.get("position")
+            .is_some_and(|it| it == RENAMED_POSITION)
+    })
 }
 
 /// Connects to one address, whatever the URI says.
@@ -498,6 +511,11 @@ mod tests {
                 PushResult::Rejected(rejected),
             ),
             (
+                201,
+                "pyramid 1 stored",
+                PushResult::SqlResponse("pyramid 1 stored".to_owned()),
+            ),
+            (
                 503,
                 "",
                 PushResult::NotReady(pb::NotReady {
@@ -534,6 +552,7 @@ mod tests {
             }
         }
         assert_eq!(result(200, r#"{"position":null}"#), None);
+        assert_eq!(result(500, "pyramid 1 accepted 7:1:3"), None);
         for status in [201, 202, 204, 307, 400, 500] {
             assert_eq!(result(status, r#"{"position":"7:1:3"}"#), None, "{status}");
         }

@@ -136,8 +136,8 @@ pub(crate) enum PushOutcome {
 pub(crate) enum ProtocolViolation {
     /// The response has no variant set.
     #[error(
-        "the application sent an empty response; set one of accepted, wrong_offset, \
-         not_ready, rejected"
+        "the application sent an empty response; set one of sql_response, accepted, \
+         wrong_offset, not_ready, rejected"
     )]
     Empty,
     /// `Accepted` has a missing or invalid position.
@@ -199,6 +199,8 @@ pub(crate) fn next_step(
     match result.ok_or(ProtocolViolation::Empty)? {
         PushResult::Accepted(pb::Accepted { next }) => handle_accepted(pushed, next),
         PushResult::WrongOffset(pb::WrongOffset { stored }) => handle_wrong_offset(pushed, stored),
+        // The client has replaced this variant with the result that it stands for.
+        PushResult::SqlResponse(_) => Err(ProtocolViolation::Empty),
         PushResult::NotReady(pb::NotReady { retry_after_ms: 0 }) => Ok(PushAction::Wait(None)),
         PushResult::NotReady(pb::NotReady { retry_after_ms }) => Ok(PushAction::Wait(Some(
             Duration::from_millis(retry_after_ms.into()),

@@ -18,6 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
+use crate::application::ApplicationClient;
 use crate::delivery::application_health::HealthMonitor;
 use crate::delivery::settings::ReceivedAssignment;
 use crate::read::erasures::{self, KnownErasures};
@@ -47,6 +48,7 @@ pub(crate) struct AttachmentTask {
     /// unreachable.
     pub(crate) assignment: watch::Sender<Option<ReceivedAssignment>>,
     pub(crate) erasures: KnownErasures,
+    pub(crate) application: ApplicationClient,
     pub(crate) application_health: HealthMonitor,
 }
 
@@ -326,10 +328,13 @@ impl AttachmentTask {
         for text in messages.chain([&mut append_error]) {
             text.truncate(text.floor_char_boundary(REPORT_TEXT_BYTES_MAX));
         }
+        let of_handler = self.application.sql_warning();
+        let sql_warning = of_handler.or_else(|| self.board.outbox().sql_warning());
         let message = Some(Request::Report(pb::AttachReport {
             streams,
             health: self.application_health.health().into(),
             append_error,
+            sql_warning: sql_warning.unwrap_or_default(),
             has_accepted_records: self.application_health.has_accepted_records(),
         }));
         permit.send(pb::AttachRequest { message });

@@ -119,6 +119,7 @@ impl Attachments {
             health: ApplicationHealth::Unspecified,
             has_accepted_records: false,
             append_error: String::new(),
+            sql_warning: String::new(),
             last_message_at: Instant::now(),
         };
         let call = AttachedCall::new(pusher, Arc::clone(&pod), pod_load, claims, sender);

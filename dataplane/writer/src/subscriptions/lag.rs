@@ -261,7 +261,8 @@ impl<'a> SubscriptionLag<'a> {
             pusher_count: count(self.pushers.len()),
             lag_records: Some(0),
             lag_ms: Some(0),
-            append_error: self.append_error().unwrap_or_default(),
+            append_error: self.first_pod_message(|it| &it.append_error),
+            sql_warning: self.first_pod_message(|it| &it.sql_warning),
             ..Default::default()
         };
         let mut worst = Vec::new();
@@ -375,9 +376,11 @@ impl<'a> SubscriptionLag<'a> {
             })
     }
 
-    fn append_error(&self) -> Option<String> {
-        let pusher = self.pushers.iter().find(|it| !it.append_error.is_empty())?;
-        Some(format!("Pod {}: {}", pusher.hello.pod, pusher.append_error))
+    /// Returns the first message that is not empty, with the name of its Pod.
+    fn first_pod_message(&self, message: fn(&Pusher) -> &str) -> String {
+        let pusher = self.pushers.iter().find(|it| !message(it).is_empty());
+        let with_pod = pusher.map(|it| format!("Pod {}: {}", it.hello.pod, message(it)));
+        with_pod.unwrap_or_default()
     }
 
     /// Returns the progress of each pusher in a shard. At least one entry is not on standby.

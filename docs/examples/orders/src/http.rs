@@ -45,6 +45,7 @@ async fn push(
             json!({ "offset": offset, "reason": reason }),
         ),
         Ok(PushResult::NotReady(_)) => (StatusCode::SERVICE_UNAVAILABLE, json!({})),
+        Ok(PushResult::SqlResponse(text)) => (StatusCode::OK, json!(text)),
         Err(error) => (
             StatusCode::INTERNAL_SERVER_ERROR,
             json!({ "error": format!("{error:#}") }),

@@ -155,6 +155,7 @@ mod tests {
                 cursor: CURSOR.into(),
                 positions: [(CURSOR.into(), next)].into(),
                 timeout_ms: 30_000,
+                ticket: String::new(),
             };
             Ok(self.client.push(push).await?.into_inner().result.unwrap())
         }

@@ -10,27 +10,21 @@ from psycopg_pool import ConnectionPool
 
 RELAYS = 10
 
-ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
-
 pool = ConnectionPool(os.environ["DATABASE_URL"], min_size=1, max_size=4, open=True)
 pyramid = httpx.Client(base_url="http://127.0.0.1:7410/v1", headers={"Pyramid-Version": "1"}, timeout=60)
 
 
-def consume(consumer, push):
+def consume(consumer, ticket, push):
     """Stores the orders, and has no way to undo that."""
     with pool.connection() as db:
-        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], json.dumps(push["positions"])]).fetchone()
-        if not matched:
-            return 409, {"position": stored}
-        with db.cursor().copy("COPY applied (consumer, key, number, append_ms) FROM STDIN") as copy:
-            for record in push["records"]:
-                copy.write_row([consumer, record["key"], record["value"], record["time_ms"]])
-        db.execute("SELECT pyramid_finish()")
-    return 200, {"position": push["next"]}
+        if db.execute("SELECT pyramid_begin(%s)", [ticket]).fetchone()[0]:
+            with db.cursor().copy("COPY applied (consumer, key, number, append_ms) FROM STDIN") as copy:
+                for record in push["records"]:
+                    copy.write_row([consumer, record["key"], record["value"], record["time_ms"]])
+        return 200, db.execute("SELECT pyramid_finish()").fetchone()[0]
 
 
-def relay(part, push):
+def relay(part, _ticket, push):
     """Copies one part of the orders to the stream of that part."""
     outputs = [record for record in push["records"] if int(record["value"]) % RELAYS == part]
     response = pyramid.post(f"/streams/part-{part}/push", json=push | {"records": outputs})
@@ -44,7 +38,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
         push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         kind, number = push["subscription"].split("-")
-        status, response = {"shop/consumer": consume, "shop/relay": relay}[kind](int(number), push)
+        status, response = {"shop/consumer": consume, "shop/relay": relay}[kind](int(number), self.headers["Pyramid-Ticket"], push)
         body = json.dumps(response).encode()
         self.send_response_only(status)
         self.send_header("Content-Length", len(body))

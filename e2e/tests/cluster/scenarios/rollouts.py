@@ -22,22 +22,17 @@ CONSUMER = sys.argv[1]
 VERSION = os.environ["VERSION"]
 POD = socket.gethostname()
 
-ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 INSERT = "INSERT INTO deliveries (consumer, version, key, number) VALUES (%s, %s, %s, %s)"
 
 pool = ConnectionPool("postgresql://orders@postgresql/postgres", min_size=2, max_size=8, open=True)
 
 
-def exact(_headers, body):
-    push = json.loads(body)
+def exact(headers, body):
     with pool.connection() as db:
-        db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-        matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], json.dumps(push["positions"])]).fetchone()
-        if matched:
-            for record in push["records"]:
+        if db.execute("SELECT pyramid_begin(%s)", [headers["Pyramid-Ticket"]]).fetchone()[0]:
+            for record in json.loads(body)["records"]:
                 db.execute(INSERT, [CONSUMER, VERSION, record["key"], int(record["value"])])
-        db.execute("SELECT pyramid_finish()")
-    return (200, {"position": push["next"]}) if matched else (409, {"position": stored})
+        return 200, db.execute("SELECT pyramid_finish()").fetchone()[0]
 
 
 def hook(headers, body):

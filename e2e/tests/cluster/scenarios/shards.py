@@ -18,21 +18,15 @@ RECORD_SECONDS = 0.02
 KEYS = 4096
 APPEND_RECORDS = 2000
 
-ADVANCE = "SELECT matched, stored FROM pyramid_advance(%s, %s, %s)"
 
-
-def apply(db, push):
-    """Follows the handler's rule, and returns the status and the position of the response."""
-    db.execute("SELECT pyramid_begin(%s)", [push["timeout_ms"]])
-    matched, stored = db.execute(ADVANCE, [push["cursor"], push["base"], json.dumps(push["positions"])]).fetchone()
-    if not matched:
-        return 409, stored
-    time.sleep(RECORD_SECONDS * len(push["records"]))
-    with db.cursor().copy("COPY orders (key, number) FROM STDIN") as copy:
-        for record in push["records"]:
-            copy.write_row([record["key"], record["value"]])
-    db.execute("SELECT pyramid_finish()")
-    return 200, push["next"]
+def apply(db, ticket, records):
+    """Follows the handler's rule, and returns the response."""
+    if db.execute("SELECT pyramid_begin(%s)", [ticket]).fetchone()[0]:
+        time.sleep(RECORD_SECONDS * len(records))
+        with db.cursor().copy("COPY orders (key, number) FROM STDIN") as copy:
+            for record in records:
+                copy.write_row([record["key"], record["value"]])
+    return db.execute("SELECT pyramid_finish()").fetchone()[0]
 
 
 def serve():
@@ -47,9 +41,8 @@ def serve():
         def do_POST(self):
             push = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             with pool.connection() as db:
-                status, position = apply(db, push)
-            body = json.dumps({"position": position}).encode()
-            self.send_response_only(status)
+                body = apply(db, self.headers["Pyramid-Ticket"], push["records"]).encode()
+            self.send_response_only(200)
             self.send_header("Content-Length", len(body))
             self.end_headers()
             self.wfile.write(body)

@@ -35,6 +35,7 @@ type Verdict = (ConditionStatus, &'static str, String);
 pub(crate) struct DeliverySummary {
     pusher_count: Option<i32>,
     append_error: Option<String>,
+    sql_warning: Option<String>,
     lag_records: Option<i64>,
     lag_seconds: Option<i64>,
     parked_records: Option<i64>,
@@ -53,8 +54,8 @@ impl DeliverySummary {
         let parked_time = Timestamp::from_second(to_seconds(stats.parked_time_ms)).ok();
         Self {
             pusher_count: Some(stats.pusher_count.try_into().unwrap_or(i32::MAX)),
-            append_error: (!stats.append_error.is_empty())
-                .then(|| truncate(&stats.append_error, REMOTE_TEXT_BYTES_MAX).to_owned()),
+            append_error: optional_text(&stats.append_error),
+            sql_warning: optional_text(&stats.sql_warning),
             lag_records: stats.lag_records.map(to_i64),
             lag_seconds: stats.lag_ms.map(to_seconds),
             parked_records: Some(to_i64(stats.parked_records)),
@@ -89,6 +90,7 @@ impl DeliverySummary {
         Self {
             pusher_count: None,
             append_error: None,
+            sql_warning: None,
             lag_records: None,
             lag_seconds: None,
             parked_records: None,
@@ -141,6 +143,7 @@ impl DeliverySummary {
         vec![
             ("pusherCount", json!(self.pusher_count)),
             ("appendError", json!(self.append_error)),
+            ("sqlWarning", json!(self.sql_warning)),
             ("lagRecords", json!(self.lag_records)),
             ("lagSeconds", json!(self.lag_seconds)),
             ("parkedRecords", json!(self.parked_records)),
@@ -364,6 +367,10 @@ pub(super) fn to_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
+fn optional_text(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| truncate(text, REMOTE_TEXT_BYTES_MAX).to_owned())
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use pb::SubscriptionStats as Stats;
@@ -464,7 +471,7 @@ pub(super) mod tests {
         stats.streams[0].report.as_mut().unwrap().message.clear();
         let expected = json!({"pusherCount": 0, "lagRecords": 10, "lagSeconds": 61,
             "divergences": null, "divergencesOmitted": null,
-            "appendError": null, "parkedRecords": 0, "lastParkedTime": null,
+            "appendError": null, "sqlWarning": null, "parkedRecords": 0, "lastParkedTime": null,
             "streams": [{"name": "orders", "namespace": "shop", "streamID": 7, "epoch": 1,
                 "acceptedOffset": 90, "lagRecords": 10, "lagSeconds": 61}]});
         assert_eq!(

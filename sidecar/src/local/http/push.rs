@@ -13,7 +13,7 @@ use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use pyramid_protocol::json::VERSION_HEADER;
+use pyramid_protocol::json::{TICKET_HEADER, VERSION_HEADER};
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
@@ -104,8 +104,10 @@ async fn receive(
 
 /// Returns whether the request has anything that a caller could rely on, and that would be ignored.
 fn has_options(head: &Parts) -> bool {
-    let is_option =
-        |name: &HeaderName| name.as_str().starts_with("pyramid-") && name != VERSION_HEADER;
+    // A relay may pass on the headers of its push.
+    let is_option = |name: &HeaderName| {
+        name.as_str().starts_with("pyramid-") && name != VERSION_HEADER && name != TICKET_HEADER
+    };
     head.uri.query().is_some_and(|query| !query.is_empty())
         || head.headers.keys().any(is_option)
         || append_options(&head.headers).ok() != Some(pb::AppendRequest::default())

@@ -484,6 +484,7 @@ fn message(status: &SubscriptionStatus) -> String {
     problem
         .into_iter()
         .chain(status.append_error.clone())
+        .chain(status.sql_warning.clone())
         .collect::<Vec<_>>()
         .join("; ")
 }

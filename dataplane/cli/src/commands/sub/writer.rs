@@ -292,9 +292,11 @@ fn to_seconds(ms: u64) -> u64 {
 
 fn to_summary(stats: &pb::SubscriptionStats) -> Summary {
     let message = if stats.pusher_count == 0 {
-        "no pusher is attached"
+        "no pusher is attached".to_owned()
     } else {
-        stats.append_error.as_str()
+        let mut texts = vec![stats.append_error.as_str(), stats.sql_warning.as_str()];
+        texts.retain(|text| !text.is_empty());
+        texts.join("; ")
     };
     Summary {
         name: name_of(&stats.name),
@@ -310,7 +312,7 @@ fn to_summary(stats: &pb::SubscriptionStats) -> Summary {
         lag_seconds: stats.lag_ms.map(to_seconds),
         parked_records: Some(stats.parked_records),
         parked_time_ms: (stats.parked_records > 0).then_some(stats.parked_time_ms),
-        message: message.to_owned(),
+        message,
     }
 }
 

@@ -165,6 +165,8 @@ pub(super) async fn rejection(probe: &mut Probe, setup: &Setup) -> CheckResult {
     let bad = Records::from_values([bad]).context("encode --bad-record")?;
     let mut stream = probe.started_stream(1).await?;
     let bad_offset = stream.at.offset + 1;
+    let counted_before = setup.count().await?;
+    let accepted_before = probe.accepted_records;
     for samples in [vec![stream.at.offset], Vec::new()] {
         let mut push = probe.records_at(&stream, stream.at, &samples, bad_offset + 1)?;
         push.batches
@@ -184,7 +186,16 @@ pub(super) async fn rejection(probe: &mut Probe, setup: &Setup) -> CheckResult {
             }
         }
     }
-    let advice = "the application accepted --bad-record; pass another value, or --never-rejects";
+    let accepted = probe.accepted_records - accepted_before;
+    let applied = setup.count_since(counted_before).await?;
+    if applied.is_some_and(|applied| applied < i128::from(accepted)) {
+        return Err(Failure::Broken(
+            "the application accepted --bad-record, but --count-command did not count it, so the \
+             record was dropped"
+                .to_owned(),
+        ));
+    }
+    let advice = "the application applied --bad-record; pass another value, or --never-rejects";
     Ok(Verdict::NotChecked(advice.to_owned()))
 }
 

@@ -25,7 +25,7 @@ pub(super) const RIVALS: u32 = 4;
 
 /// How often a push may fail before that counts as a violation. A single error can come from a stale
 /// connection in the application's pool.
-const ERRORS_MAX: usize = 2;
+pub(super) const ERRORS_MAX: usize = 2;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -210,8 +210,9 @@ impl Probe {
             erased: None,
             cursor: stream.cursor(),
             positions: [(stream.cursor(), next)].into(),
-            // The client sets it.
+            // The client sets both.
             timeout_ms: 0,
+            ticket: String::new(),
         }
     }
 
@@ -496,6 +497,7 @@ impl Probe {
             cursor: push.cursor.clone(),
             positions: [(push.cursor.clone(), base.unwrap_or(at))].into(),
             timeout_ms: 0,
+            ticket: String::new(),
         };
         let new = check(Some(at));
         let old = check(push.base);
@@ -550,7 +552,10 @@ impl Probe {
                         anyhow!("the application rejected a sample: {reason}; {advice}").into(),
                     );
                 }
-                Ok(None) => return Err(Failure::Broken(format!("{what}: the response is empty"))),
+                // The client has replaced a response of `pyramid_finish` with its result.
+                Ok(None | Some(PushResult::SqlResponse(_))) => {
+                    return Err(Failure::Broken(format!("{what}: the response is empty")));
+                }
                 Ok(Some(PushResult::NotReady(_))) if Instant::now() < deadline => {}
                 Ok(Some(PushResult::NotReady(_))) => {
                     return Err(anyhow!("the application is not ready; see its log").into());

@@ -1,8 +1,12 @@
-//! The checks that send pushes to both instances at the same time.
+//! The checks that send several pushes at the same time.
 
+use futures::future::join_all;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_pusher::application::Error;
 
-use super::probe::{CheckResult, Failure, Probe, RIVALS, TestStream, Verdict, position};
+use super::probe::{
+    CheckResult, ERRORS_MAX, Failure, Probe, RIVALS, TestStream, Verdict, position,
+};
 use super::sequences::{move_apart, split};
 
 /// The number of times that each race is run.
@@ -31,6 +35,28 @@ async fn race(probe: &Probe, what: &str, pushes: &[pb::PushRequest]) -> Result<(
             .await?;
     }
     Ok(())
+}
+
+/// Sends queries to one instance at once. They only read, so no database aborts them. But PostgreSQL
+/// ends the session if two of them share a transaction.
+pub(super) async fn concurrent_queries(probe: &mut Probe) -> CheckResult {
+    let stream = probe.started_stream(0).await?;
+    let query = probe.query(&stream);
+    let mut failed_rounds = 0;
+    for _ in 0..ROUNDS {
+        let calls = (0..RIVALS).map(|_| probe.client.push(query.clone(), probe.timeout));
+        match join_all(calls).await.into_iter().find_map(Result::err) {
+            None => {}
+            Some(Error::Timeout { .. }) => return Err(probe.timed_out()),
+            Some(error @ Error::Unreachable { .. }) => return Err(Failure::Died(error)),
+            Some(_) if failed_rounds < ERRORS_MAX => failed_rounds += 1,
+            Some(error) => {
+                let what = format!("{RIVALS} queries of the position at once");
+                return Err(Failure::Broken(format!("{what}: {error}")));
+            }
+        }
+    }
+    Ok(Verdict::Pass)
 }
 
 pub(super) async fn same_base(probe: &mut Probe) -> CheckResult {

@@ -15,8 +15,9 @@ pub(super) struct Rule {
     pub(super) check: for<'a> fn(&'a mut Probe, &'a Setup) -> LocalBoxFuture<'a, CheckResult>,
 }
 
-const COMPARE: &str = "Unless the stored position equals `base`, change nothing and return the \
-                       stored position. Do not compare with < or >.";
+const COMPARE: &str = "On PostgreSQL, apply the records only if `pyramid_begin` returns true. \
+                       Elsewhere, unless the stored position equals `base`, change nothing and \
+                       return the stored position. Do not compare with < or >.";
 
 /// This rule also fails, and ends the test, if an instance dies during another one.
 pub(super) const SURVIVAL: Rule = Rule {
@@ -32,9 +33,10 @@ pub(super) const SURVIVAL: Rule = Rule {
 pub(super) const RULES: &[Rule] = &[
     Rule {
         name: "The first push stores a position, once",
-        fix: "Without `base`, store `next` only if the cursor has no position yet. With `base` and \
-              no stored position, return that there is none. After an error, read the first one in \
-              the application's log: the migration or `pyramid_finish` may be missing.",
+        fix: "On PostgreSQL, call `pyramid_begin` and `pyramid_finish` in one transaction, commit, \
+              and return the text of `pyramid_finish`. Elsewhere, without `base`, store `next` only \
+              if the cursor has no position yet. With `base` and no stored position, return that \
+              there is none. After an error, read the first one in the application's log.",
         needs: &[],
         check: |probe, _| Box::pin(sequences::first_push(probe)),
     },
@@ -151,10 +153,18 @@ pub(super) const RULES: &[Rule] = &[
     },
     Rule {
         name: "A request from a web page has no effect",
-        fix: "Return 403 if the request has the header `Origin`. Browsers send it with every POST, \
+        fix: "On PostgreSQL, take the ticket only from the header `Pyramid-Ticket`. Elsewhere, \
+              return 403 if the request has the header `Origin`. Browsers send it with every POST, \
               and the pusher never does.",
         needs: &[],
         check: |probe, setup| Box::pin(sequences::web_page(probe, &setup.target)),
+    },
+    Rule {
+        name: "Concurrent pushes do not disturb each other",
+        fix: "Give each push a connection of its own, from a pool, and do not use one global \
+              connection. PostgreSQL ends a session in which two pushes share a transaction.",
+        needs: &[],
+        check: |probe, _| Box::pin(races::concurrent_queries(probe)),
     },
     Rule {
         name: "Records and positions are committed together",
@@ -164,8 +174,10 @@ pub(super) const RULES: &[Rule] = &[
         check: |probe, setup| Box::pin(faults::atomicity(probe, setup)),
     },
     Rule {
-        name: "A push that fails has no effect",
-        fix: "Roll back the transaction before you reject a record or return an error.",
+        name: "A bad record is refused, and its push has no effect",
+        fix: "Reject a record that you cannot apply, or fail its push, and do not leave it out. \
+              Check calls that return false instead of raising an error, such as `save` in Rails. \
+              Roll back the transaction before you reject a record or return an error.",
         needs: &[CountCommand],
         check: |probe, setup| Box::pin(faults::rejection(probe, setup)),
     },
@@ -193,7 +205,7 @@ pub(super) const RULES: &[Rule] = &[
     },
     Rule {
         name: "Parallel shards keep their positions",
-        fix: "Give each push its own transaction, and each cursor its own row.",
+        fix: "Give each push its own connection and transaction, and each cursor its own row.",
         needs: &[SecondTarget],
         check: |probe, _| Box::pin(races::shard_positions(probe)),
     },

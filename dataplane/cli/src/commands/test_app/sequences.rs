@@ -347,7 +347,7 @@ pub(super) async fn gaps(probe: &mut Probe) -> CheckResult {
 
 /// Posts pushes in the ways that a page can: to its own name, which it has pointed at the handler,
 /// and to the handler's address, with a type that needs no preflight or as a lax CORS policy
-/// allows.
+/// allows. The pushes have no ticket; `docs/concepts/security.md` says when a page can send one.
 pub(super) async fn web_page(probe: &mut Probe, target: &Target) -> CheckResult {
     // Browsers cannot speak gRPC.
     let Some(path) = &target.http_path else {
@@ -375,7 +375,7 @@ pub(super) async fn web_page(probe: &mut Probe, target: &Target) -> CheckResult 
     ] {
         let stream = probe.started_stream(0).await?;
         let mut push = probe.records(&stream, stream.at, 1)?;
-        // Without a timeout, a handler on PostgreSQL would fail for the wrong reason.
+        // Without a timeout, a handler could fail for the wrong reason.
         push.timeout_ms = i32::try_from(probe.timeout.as_millis())
             .unwrap_or(i32::MAX)
             .unsigned_abs();

@@ -156,11 +156,13 @@ impl AttachedCall {
         let Pusher {
             hello,
             append_error,
+            sql_warning,
             ..
         } = &self.pusher;
         let names =
             hello.subscription.len() + hello.version.len() + hello.pod.len() + self.pod.0.len();
-        CALL_BYTES + 2 * names + append_error.len() + self.reports_bytes.max(reports_bytes_min)
+        let texts = append_error.len() + sql_warning.len();
+        CALL_BYTES + 2 * names + texts + self.reports_bytes.max(reports_bytes_min)
     }
 }
 
@@ -358,6 +360,7 @@ impl Group {
         pusher.health = report.health();
         pusher.has_accepted_records = report.has_accepted_records;
         pusher.append_error = truncate(&report.append_error, REPORT_TEXT_BYTES_MAX).to_owned();
+        pusher.sql_warning = truncate(&report.sql_warning, REPORT_TEXT_BYTES_MAX).to_owned();
         call.has_reported = true;
         for stream in &report.streams {
             if let Some(cursor) = call.store(stream) {

@@ -43,6 +43,8 @@ pub(crate) struct Pusher {
     pub(crate) has_accepted_records: bool,
     /// The reason why appends through the pusher are failing, or an empty string.
     pub(crate) append_error: String,
+    /// How to upgrade the outdated SQL in the Pod's database, or an empty string.
+    pub(crate) sql_warning: String,
     /// When the pusher last sent a message.
     pub(crate) last_message_at: Instant,
 }

@@ -141,6 +141,7 @@ fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamRep
         health: pb::ApplicationHealth::Unspecified,
         has_accepted_records: false,
         append_error: String::new(),
+        sql_warning: String::new(),
         last_message_at: Instant::now(),
     }
 }

@@ -29,7 +29,7 @@ class ConsumerService extends ConsumerGrpc.ConsumerImplBase {
     try {
       response = handler.handle(push);
     } catch (InvalidOrderException error) {
-      // The exception has rolled back the transaction, including the positions.
+      // The exception has rolled back the transaction, including the position.
       var rejected = Rejected.newBuilder().setOffset(error.offset).setReason(error.getMessage());
       response = PushResponse.newBuilder().setRejected(rejected).build();
     } catch (RuntimeException error) {

@@ -1,14 +1,14 @@
 package com.example.orders;
 
-import dev.pyramid.v1.Accepted;
 import dev.pyramid.v1.PushRequest;
 import dev.pyramid.v1.PushResponse;
+import java.sql.Connection;
 import java.util.ArrayList;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.stereotype.Service;
 import org.springframework.transaction.annotation.Transactional;
 
-/** Stores the orders of a push and the new positions in one transaction. */
+/** Stores the orders of a push and the new position in one transaction. */
 @Service
 class PushHandler {
   private static final String INSERT_ORDERS =
@@ -17,24 +17,29 @@ class PushHandler {
       SELECT ?, * FROM unnest(?::bigint[], ?::bytea[], ?::bytea[])""";
 
   private final JdbcTemplate jdbc;
-  private final Positions positions;
 
-  PushHandler(JdbcTemplate jdbc, Positions positions) {
+  PushHandler(JdbcTemplate jdbc) {
     this.jdbc = jdbc;
-    this.positions = positions;
   }
 
   // Without rollbackFor, Spring would try to commit after a checked exception.
   @Transactional(rollbackFor = Exception.class)
   public PushResponse handle(PushRequest push) {
-    var mismatch = positions.advance(push);
-    if (mismatch.isPresent()) {
-      return PushResponse.newBuilder().setWrongOffset(mismatch.get()).build();
+    limitNetworkWaits(push.getTimeoutMs());
+    if (jdbc.queryForObject("SELECT pyramid_begin(?)", Boolean.class, push.getTicket())) {
+      insertOrders(push);
     }
-    insertOrders(push);
-    positions.finish();
-    var accepted = Accepted.newBuilder().setNext(push.getNext());
-    return PushResponse.newBuilder().setAccepted(accepted).build();
+    var response = jdbc.queryForObject("SELECT pyramid_finish()", String.class);
+    return PushResponse.newBuilder().setSqlResponse(response).build();
+  }
+
+  /** Frees the connection if the database stops responding. The pool resets the limit. */
+  private void limitNetworkWaits(int timeoutMs) {
+    jdbc.execute(
+        (Connection connection) -> {
+          connection.setNetworkTimeout(Runnable::run, timeoutMs);
+          return null;
+        });
   }
 
   /** Writes all records with one statement. */

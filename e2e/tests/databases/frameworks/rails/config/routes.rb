@@ -1,0 +1,4 @@
+Rails.application.routes.draw do
+  post "/order", to: "orders#create"
+  # GUIDE: pyramid#create
+end
