@@ -39,8 +39,8 @@ impl SqlRevisions {
         };
         format!(
             "the database has revision {installed} of Pyramid's SQL, {problem}; with the CLI of \
-             version {}, run `pyramid sql postgresql | psql \"$DATABASE_URL\"`, or see \
-             docs/guides/upgrade.md#upgrade-the-sql",
+             version {}, run `pyramid sql postgresql | psql --set ON_ERROR_STOP=1 \
+             \"$DATABASE_URL\"`, or see docs/guides/upgrade.md#upgrade-the-sql",
             env!("CARGO_PKG_VERSION")
         )
     }

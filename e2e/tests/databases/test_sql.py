@@ -528,6 +528,15 @@ class MissingTable(PostgreSQLCase):
             db.migrate()
             self.handle(BEGIN_FIRST, "SELECT pyramid_publish('orders', value => 'tea')", FINISH, db=db)
 
+    def test_remedy_for_a_wrong_table_keeps_the_positions(self):
+        db = self.server.create_database("publisher")
+        db.migrate()
+        db.query("ALTER TABLE pyramid_outbox ALTER id DROP IDENTITY")
+        with self.assertRaises(RuntimeError) as refusal:
+            db.migrate()
+        db.query(re.search("DROP TABLE .* CASCADE", str(refusal.exception))[0])
+        db.migrate()
+
     def test_wrong_table_with_rows_is_never_dropped(self):
         self.db.query("ALTER TABLE pyramid_positions ADD note text")
         self.db.migrate()

@@ -21,8 +21,8 @@ END IF;
 """
 # What identifies an installation without a revision, and what its removal depends on.
 WITHOUT_A_REVISION = """
-DROP FUNCTION pyramid_revision, pyramid_begin, pyramid_finish, pyramid_test_ticket, pyramid_end_shared_session,
-    pyramid_limit_transaction, pyramid_store_positions;
+DROP FUNCTION pyramid_revision, pyramid_begin, pyramid_finish(), pyramid_finish(bigint), pyramid_test_ticket,
+    pyramid_end_shared_session, pyramid_limit_transaction, pyramid_store_positions;
 CREATE FUNCTION pyramid_begin(timeout_ms bigint) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION pyramid_advance(cursor text, base text, positions jsonb) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION pyramid_finish() RETURNS void LANGUAGE sql AS '';
@@ -88,9 +88,11 @@ class Revisions(DatabaseTest):
 
     def test_only_a_database_that_is_declared_new_takes_the_old_revision(self):
         self.db.run_script(self.new)
-        self.db.query("DROP TABLE pyramid_positions, pyramid_outbox, pyramid_outbox_batches, pyramid_outbox_settings CASCADE")
+        self.db.query("DROP TABLE pyramid_positions")
         self.assertRaisesRegex(RuntimeError, "was dropped", self.db.migrate)
         self.db.query("DROP FUNCTION pyramid_begin")
+        self.assertRaisesRegex(RuntimeError, "Apply revision 2 or later", self.db.migrate)
+        self.db.query("DROP TABLE pyramid_outbox, pyramid_outbox_batches, pyramid_outbox_settings CASCADE")
         self.db.migrate()
         self.assertEqual(definitions(self.db), definitions(self.create_database("fresh")))
 

@@ -48,6 +48,9 @@ class Verdicts(TestCase):
         self.db.query("ALTER TABLE pyramid_positions ALTER name TYPE varchar(775)")
         self.assert_passes(HANDLERS, "Correct")
 
+    def test_partial_acceptance_passes(self):
+        self.assert_passes(HANDLERS, "AcceptsAPart")
+
     def test_aborted_transactions_are_no_failure(self):
         self.assert_passes(HANDLERS, "Serializable")
 

@@ -123,6 +123,18 @@ class UsesTheTicket(Correct):
             return 200, db.execute("SELECT pyramid_finish()").fetchone()[0]
 
 
+class AcceptsAPart(UsesTheTicket):
+    """This one is correct too. It applies about half of each push."""
+
+    def handle(self, push):
+        half = (len(push["records"]) + 1) // 2
+        first_left = next((record["offset"] for record in push["records"][half:]), None)
+        with self.connection() as db:
+            if db.execute("SELECT pyramid_begin(%(ticket)s)", push).fetchone()[0]:
+                self.apply(db, self.parse(push["records"][:half]))
+            return 200, db.execute("SELECT pyramid_finish(before_offset => %s)", [first_left]).fetchone()[0]
+
+
 class WritesOnAnotherConnection(UsesTheTicket):
     def apply(self, db, orders):
         with self.pool.connection() as other:

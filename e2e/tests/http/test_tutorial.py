@@ -42,7 +42,7 @@ class Tutorial(TestCase):
         self.addCleanup(os.killpg, shell.pid, signal.SIGKILL)
 
         def run(commands):
-            print(f"{{ {commands}\n}} >output </dev/null; echo done", file=shell.stdin, flush=True)
+            print(f"{{ {commands}\n}} >{self.directory}/output </dev/null; echo done", file=shell.stdin, flush=True)
             is_done = shell.stdout.readline()
             output = (self.directory / "output").read_text()
             self.assertTrue(is_done, f"{commands}{output}{self.logged()}")

@@ -199,8 +199,11 @@ fn commands(page: &str) -> impl Iterator<Item = (usize, Vec<&str>)> {
         before.ends_with(['`', '\n', '$', '|', '(', '&'])
     });
     starts.map(|(index, _)| {
-        let line = page[index..].split(['`', '\n', '|']).next().unwrap();
-        (index, line.split(' ').skip(1).collect())
+        let rest = &page[index..];
+        let mut ends = rest.match_indices(['`', '\n', '|']).map(|(end, _)| end);
+        let end = ends.find(|end| !rest[..*end].ends_with('\\'));
+        let words = rest[..end.unwrap_or(rest.len())].split(' ');
+        (index, words.skip(1).collect())
     })
 }
 

@@ -65,6 +65,7 @@ fn passed_test_reruns_after_each_kind_of_change() {
         command
             .env("CARGO_PKG_NAME", "started")
             .env_remove("CI")
+            .env_remove("PYRAMID_WORKLOADS")
             .envs(variable);
         command.env("PATH", format!("{}:{}", at("bin").display(), env!("PATH")));
         let output = command.output().unwrap();

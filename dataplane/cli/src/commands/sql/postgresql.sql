@@ -71,9 +71,13 @@ IF has_lost_positions THEN
         || 'Follow "Recover from a dropped table" in docs/guides/change-a-database.md';
 END IF;
 
--- This is no error, because a Pod of an older release may apply its copy at each start.
 -- If all tables were dropped on purpose, the remaining functions have nothing to protect.
 IF installed_revision > own_revision AND coalesce(to_regclass('pyramid_positions'), to_regclass('pyramid_outbox')) IS NOT NULL THEN
+    IF num_nulls(to_regclass('pyramid_positions'), to_regclass('pyramid_outbox'), to_regprocedure('pyramid_begin(text)')) > 0 THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE =
+            'Pyramid''s SQL is incomplete, and this file is too old to complete it. Apply revision ' || installed_revision || ' or later';
+    END IF;
+    -- This is no error, because a Pod of an older release may apply its copy at each start.
     RAISE NOTICE USING MESSAGE =
         'Pyramid''s SQL stays at revision ' || installed_revision || ', because this file has revision ' || own_revision;
     RETURN;
@@ -112,8 +116,10 @@ BEGIN
         RETURN;
     END IF;
 
+    -- The tool has probably created the other empty tables too, unless they have Pyramid's trigger.
     SELECT string_agg(relname, ', ' ORDER BY relname) INTO empty_tables FROM pg_class
-    WHERE relname ~ '^pyramid_(positions|outbox)' AND relkind = 'r' AND pg_table_is_visible(oid) AND pg_relation_size(oid) = 0;
+    WHERE relname ~ '^pyramid_(positions|outbox)' AND relkind = 'r' AND pg_table_is_visible(oid) AND pg_relation_size(oid) = 0
+        AND (oid = existing OR NOT relhastriggers);
     RAISE invalid_table_definition USING MESSAGE =
         table_name || ' differs from Pyramid''s table in ' || differences || '. A tool may have created it, as Rails does '
         || 'from schema.rb. Make the tool ignore the tables pyramid_*, as in docs/guides/use-a-framework.md. Then '

@@ -67,9 +67,15 @@ BEGIN
     RETURN matched;
 END $$;
 
--- Declares that the records are applied, which allows the commit. Returns the response to the push.
--- With `before_offset`, only the records before that offset are applied, and the others are pushed again.
-CREATE OR REPLACE FUNCTION pyramid_finish(before_offset bigint DEFAULT NULL) RETURNS text
+-- Declares that all records are applied, which allows the commit. Returns the response to the push.
+CREATE OR REPLACE FUNCTION pyramid_finish() RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN pyramid_finish(before_offset => NULL);
+END $$;
+
+-- The same, but only the records before `before_offset` are applied. The others are pushed again.
+CREATE OR REPLACE FUNCTION pyramid_finish(before_offset bigint) RETURNS text
 LANGUAGE plpgsql AS $$
 DECLARE
     push CONSTANT jsonb := nullif(current_setting('pyramid.matched_push', true), '');
@@ -121,7 +127,7 @@ BEGIN
     RETURN '1.' || replace(encode(convert_to(push::text, 'UTF8'), 'base64'), chr(10), '');
 END $$;
 
--- The other functions are only for the three above.
+-- The other functions are only for those above.
 
 -- Ends this session, because two pushes share its transaction. After a mere error, the rollback of one
 -- push would let the other continue without its position.

@@ -115,7 +115,6 @@ pub(super) struct Probe {
     pub(super) has_shared_database: bool,
     /// Clients of both instances in turn.
     rivals: Vec<ApplicationClient>,
-    is_http: bool,
     samples: Vec<pb::Record>,
     stream_prefix: String,
     stream_count: usize,
@@ -152,7 +151,6 @@ impl Probe {
             second_client: client(second_target)?,
             has_shared_database: false,
             rivals: rivals.map(client).collect::<Result<_, _>>()?,
-            is_http: target.http_path.is_some(),
             samples,
             stream_prefix: format!("test-app-{random:08x}"),
             stream_count: 0,
@@ -337,7 +335,7 @@ impl Probe {
                     return Err(moved_by_refusal(what, stored));
                 }
                 reply @ (Reply::Accepted(_) | Reply::WrongOffset(_)) => {
-                    return Err(self.mismatch(what, Reply::Accepted(push.next), reply));
+                    return Err(mismatch(what, Reply::Accepted(push.next), reply));
                 }
             }
             left.retain(|offset| *offset >= stream.at.offset);
@@ -386,22 +384,8 @@ impl Probe {
         if reply == expected {
             Ok(())
         } else {
-            Err(self.mismatch(what, expected, reply))
+            Err(mismatch(what, expected, reply))
         }
-    }
-
-    pub(super) fn mismatch(&self, what: &str, expected: Reply, reply: Reply) -> Failure {
-        let name = |reply| match (reply, self.is_http) {
-            (Reply::Accepted(at), true) => format!("200 with {}", describe(at)),
-            (Reply::Accepted(at), false) => format!("Accepted with {}", describe(at)),
-            (Reply::WrongOffset(at), true) => format!("409 with {}", describe(at)),
-            (Reply::WrongOffset(at), false) => format!("WrongOffset with {}", describe(at)),
-        };
-        Failure::Broken(format!(
-            "{what}: expected {}, but got {}",
-            name(expected),
-            name(reply)
-        ))
     }
 
     /// Sends up to [`RIVALS`] pushes at once, and returns the position that each was accepted with.
@@ -452,7 +436,7 @@ impl Probe {
                 Ok(())
             }
             reply @ (Reply::Accepted(_) | Reply::WrongOffset(_)) => {
-                Err(self.mismatch(what, Reply::Accepted(push.next), reply))
+                Err(mismatch(what, Reply::Accepted(push.next), reply))
             }
         }
     }
@@ -618,6 +602,18 @@ impl Probe {
 /// A server may close an idle connection. If it has died, the next attempt cannot connect.
 fn is_disconnected(error: &Error) -> bool {
     matches!(error, Error::Disconnected { .. })
+}
+
+pub(super) fn mismatch(what: &str, expected: Reply, reply: Reply) -> Failure {
+    let name = |reply| match reply {
+        Reply::Accepted(at) => format!("an acceptance with {}", describe(at)),
+        Reply::WrongOffset(at) => format!("a mismatch with {}", describe(at)),
+    };
+    Failure::Broken(format!(
+        "{what}: expected {}, but got {}",
+        name(expected),
+        name(reply)
+    ))
 }
 
 pub(super) fn moved_by_refusal(what: &str, stored: Option<pb::Position>) -> Failure {

@@ -54,8 +54,8 @@ pub(super) const RULES: &[Rule] = &[
     },
     Rule {
         name: "Records are accepted",
-        fix: "Apply the records, store `positions` in the same transaction, and return `next`. If \
-              an id must be unique, put {i} into the samples.",
+        fix: "Apply every record in the transaction that stores the position. Return the text of \
+              `pyramid_finish`, or without PostgreSQL, `next`. If an id must be unique, put {i} into the samples.",
         needs: &[],
         check: |probe, _| Box::pin(sequences::records(probe)),
     },
@@ -177,6 +177,7 @@ pub(super) const RULES: &[Rule] = &[
         name: "A bad record is refused, and its push has no effect",
         fix: "Reject a record that you cannot apply, or fail its push, and do not leave it out. \
               Check calls that return false instead of raising an error, such as `save` in Rails. \
+              If you store bad records in a table of their own, let --count-command count them. \
               Roll back the transaction before you reject a record or return an error.",
         needs: &[CountCommand],
         check: |probe, setup| Box::pin(faults::rejection(probe, setup)),

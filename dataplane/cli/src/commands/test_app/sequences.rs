@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::probe::{CheckResult, Failure, Probe, Reply, TestStream, Verdict, position};
+use super::probe::{CheckResult, Failure, Probe, Reply, TestStream, Verdict, mismatch, position};
 
 /// The size of a pusher's first push of records. Later ones are larger.
 const LARGE_PUSH_RECORDS: u64 = 256;
@@ -180,7 +180,7 @@ pub(super) async fn two_instances(probe: &mut Probe, has_second: bool) -> CheckR
             .send_to(&probe.second_client, what, &query, |_| false)
             .await?;
         if reply != expected {
-            return Err(probe.mismatch(what, expected, reply));
+            return Err(mismatch(what, expected, reply));
         }
     }
     probe.has_shared_database = has_second;

@@ -730,10 +730,13 @@ async fn tls_mismatch_is_diagnosed() {
         text(&error).contains("does not speak plain HTTP"),
         "{error}"
     );
+    // The machine may have no CAs of its own.
+    let ca_file = keys.path().join("ca.crt");
+    fs::write(&ca_file, ca.pem()).unwrap();
     let with = settings(
         &plaintext.url().replace("http:", "https:"),
         keys.path(),
-        None,
+        Some(&ca_file),
     );
     let error = S3Store::open(&with)
         .await
