@@ -177,15 +177,13 @@ fn procedures_do_not_link_to_internals() {
 /// The anchor of the section that says how to get the complete CLI.
 const COMPLETE_CLI: &str = "#get-the-cli)";
 
-/// The starts of the arguments that the CLI of `make demo` refuses.
-const COMPLETE_CLI_ARGUMENTS: [&str; 11] = [
+/// The starts of the arguments that the CLI of `make demo` refuses, besides `-A`, `-n` and `dev -f`.
+const COMPLETE_CLI_ARGUMENTS: [&str; 9] = [
     "--all-namespaces",
     "--context",
     "--kafka",
     "--namespace",
     "--service-account",
-    "-A",
-    "-n",
     "az://",
     "gs://",
     "install-check",
@@ -210,7 +208,8 @@ fn commands(page: &str) -> impl Iterator<Item = (usize, Vec<&str>)> {
 fn needs_complete_cli(page: &str) -> bool {
     let is_refused = |arguments: &[&str]| {
         let is_missing = |word: &&str| COMPLETE_CLI_ARGUMENTS.iter().any(|it| word.starts_with(it));
-        arguments.iter().any(is_missing) || (arguments[0] == "dev" && arguments.contains(&"-f"))
+        let has = |flag| arguments.contains(&flag);
+        arguments.iter().any(is_missing) || has("-A") || has("-n") || (has("dev") && has("-f"))
     };
     // On a cluster, a command without any of these arguments uses the kubeconfig.
     let is_for_cluster = page.contains("kubectl ") || page.contains("helm ");
@@ -231,7 +230,8 @@ fn page_asks_for_the_complete_cli_before_a_command() {
         let body = page.text().splitn(3, "\n\n").nth(2)?;
         let (first, _) = commands(body).next()?;
         let is_announced = body[..first].contains(COMPLETE_CLI);
-        (!is_announced).then(|| format!("{}: link to the complete CLI first", page.path))
+        let advice = "a command needs the complete CLI, so link to install.md#get-the-cli first";
+        (!is_announced).then(|| format!("{}: {advice}", page.path))
     });
     assert_no_problems(&problems.collect::<Vec<_>>());
     assert!(pages.len() > 20, "{} pages need it", pages.len());

@@ -591,7 +591,7 @@ impl Probe {
     async fn ask_each_instance(&mut self, is_transient: fn(&Error) -> bool) -> Result<(), Failure> {
         let stream = self.new_stream();
         let push = self.empty(&stream, Some(stream.at), stream.at);
-        let what = "a position check in an unknown stream";
+        let what = "a position check";
         for client in [&self.client, &self.second_client] {
             self.send_to(client, what, &push, is_transient).await?;
         }
