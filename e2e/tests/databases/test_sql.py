@@ -304,13 +304,15 @@ class PostgreSQLForm(Form, TestCase):
         self.assertEqual(self.push("s:a", None, SPLIT, db=pod), (True, None))
 
     def test_migrations_can_overlap(self):
-        db = self.server.create_database("other")
-        for _ in ["create", "replace"]:
-            with db.connect(autocommit=False) as first:
-                first.execute(self.pyramid("sql", "postgresql"))
-                second = self.threads.submit(db.migrate)
-                self.wait_for_waiters(1)
-            second.result()
+        for number, isolation in enumerate(["read committed", "repeatable read", "serializable"]):
+            db = self.server.create_database(f"other{number}")
+            db.query(f"ALTER DATABASE {db.name} SET default_transaction_isolation = '{isolation}'")
+            for _ in ["create", "replace"]:
+                with db.connect(autocommit=False) as first:
+                    first.execute(self.pyramid("sql", "postgresql"))
+                    second = self.threads.submit(db.migrate)
+                    self.wait_for_waiters(1)
+                second.result()
 
     def test_migration_and_pushes_do_not_wait_for_each_other(self):
         holder = self.hold("s:a", None, "7:0:1")
@@ -371,6 +373,8 @@ class EarlyCommits(PostgreSQLCase):
             "offset before the push": ([BEGIN_RECORDS, RECORD, "SELECT pyramid_finish(-1)"], "outside of this push"),
             "offset after the push": ([BEGIN_RECORDS, RECORD, "SELECT pyramid_finish(10)"], "outside of this push"),
             "offset in a first push": ([BEGIN_FIRST, "SELECT pyramid_finish(0)"], "outside of this push"),
+            "finish for a part, and then for all": ([BEGIN_RECORDS, RECORD, "SELECT pyramid_finish(1)", FINISH], "another offset"),
+            "finish for all, and then for a part": ([BEGIN_RECORDS, RECORD, FINISH, "SELECT pyramid_finish(1)"], "another offset"),
             "reset settings": ([BEGIN, "RESET ALL"], EARLY_COMMIT),
             "other search_path": ([BEGIN, "SET LOCAL search_path = ''"], EARLY_COMMIT),
             "immediate before begin": ([IMMEDIATE, BEGIN, RECORD], EARLY_COMMIT),
@@ -397,6 +401,7 @@ class EarlyCommits(PostgreSQLCase):
             "immediate before begin": ([IMMEDIATE, BEGIN, RECORD, FINISH], SPLIT),
             "immediate after begin": ([BEGIN, IMMEDIATE, "SET CONSTRAINTS ALL DEFERRED", RECORD, IMMEDIATE, FINISH, IMMEDIATE], SPLIT),
             "partial acceptance": ([BEGIN_RECORDS, RECORD, IMMEDIATE, "SELECT pyramid_finish(before_offset => 1)"], {"s:a": "7:1:1"}),
+            "finish twice": ([BEGIN, RECORD, FINISH, FINISH], SPLIT),
             "the offset of a split": ([BEGIN, RECORD, "SELECT pyramid_finish(0)"], SPLIT),
         }
         for db in self.databases():

@@ -92,6 +92,12 @@ class Verdicts(TestCase):
         self.assertIn("do not leave it out", rule["fix"])
         self.assertNotIn("--never-rejects", output + self.logged())
 
+    def test_bad_record_that_is_dropped_only_alone_fails(self):
+        self.assert_first_fix("DropsASingleBadRecord", "do not leave it out")
+
+    def test_record_after_a_bad_one_fails(self):
+        self.assert_first_fix("ContinuesAfterABadRecord", "Reject a record that you cannot apply")
+
     def test_short_column_fails(self):
         self.db.query("ALTER TABLE pyramid_positions ALTER name TYPE varchar(774)")
         self.assert_first_fix("Correct", "Allow 775 bytes")

@@ -168,6 +168,22 @@ class DropsBadRecords(UsesTheTicket):
         return super().parse(record for record in records if record["value"].startswith("{"))
 
 
+class DropsASingleBadRecord(DropsBadRecords):
+    def parse(self, records):
+        return (DropsBadRecords if len(records) == 1 else UsesTheTicket).parse(self, records)
+
+
+class ContinuesAfterABadRecord(DropsBadRecords):
+    """Accepts only the records before a bad one, but also applies those after it."""
+
+    def handle(self, push):
+        first_bad = next((record["offset"] for record in push["records"] if not record["value"].startswith("{")), None)
+        with self.connection() as db:
+            if db.execute("SELECT pyramid_begin(%(ticket)s)", push).fetchone()[0]:
+                self.apply(db, self.parse(push["records"]))
+            return 200, db.execute("SELECT pyramid_finish(before_offset => %s)", [first_bad]).fetchone()[0]
+
+
 class Request(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True

@@ -48,6 +48,16 @@ END IF;
 
 IF to_regprocedure(own_schema || '.pyramid_revision()') IS NOT NULL THEN
     EXECUTE 'SELECT ' || own_schema || '.pyramid_revision()' INTO installed_revision;
+    -- Above READ COMMITTED, the queries below would not see a migration that has committed during the wait.
+    IF NOT EXISTS (
+        SELECT FROM pg_proc
+        WHERE oid = to_regprocedure(own_schema || '.pyramid_revision()') AND prosrc = 'SELECT ' || installed_revision
+    ) THEN
+        IF installed_revision >= own_revision THEN
+            RETURN;
+        END IF;
+        RAISE serialization_failure USING MESSAGE = 'an older migration of Pyramid has just committed. Apply this file again';
+    END IF;
 ELSIF coalesce(
     to_regprocedure(own_schema || '.pyramid_advance(text, text, jsonb)'),
     to_regprocedure(own_schema || '.pyramid_publish(text, text)')

@@ -59,6 +59,7 @@ BEGIN
     PERFORM set_config('pyramid.outcome', outcome, true),
             set_config('pyramid.matched_push', CASE WHEN matched THEN push::text ELSE '' END, true),
             set_config('pyramid.begun_at', extract(epoch FROM statement_timestamp())::text, true),
+            set_config('pyramid.accepted_offset', '', true),
             set_config('pyramid.must_not_write', CASE WHEN matched OR is_test THEN 'off' ELSE 'on' END, true);
     -- A handler that ignores the result cannot apply the records twice. A test must be able to continue.
     IF current_setting('pyramid.must_not_write') = 'on' THEN
@@ -81,6 +82,7 @@ DECLARE
     push CONSTANT jsonb := nullif(current_setting('pyramid.matched_push', true), '');
     next_offset CONSTANT numeric := split_part(push ->> 'next', ':', 3);
     base_offset CONSTANT numeric := CASE WHEN (push ->> 'is_test')::boolean THEN '0' ELSE split_part(push ->> 'base', ':', 3) END;
+    accepted_offset CONSTANT text := coalesce(before_offset, next_offset);
     new_position text;
 BEGIN
     -- One statement is a transaction even under autocommit, and would commit the position without the records.
@@ -99,6 +101,12 @@ BEGIN
         PERFORM set_config('transaction_read_only', 'on', true);
     END IF;
 
+    -- Either call could be the right one, and the other would lose or repeat records.
+    IF push IS NOT NULL AND current_setting('pyramid.accepted_offset') NOT IN ('', accepted_offset) THEN
+        RAISE invalid_transaction_state USING MESSAGE =
+            'pyramid_finish was already called with another offset. Call it once, and return that result';
+    END IF;
+
     IF before_offset <> next_offset THEN
         IF before_offset NOT BETWEEN coalesce(base_offset, next_offset) AND next_offset THEN
             RAISE invalid_parameter_value USING MESSAGE =
@@ -109,7 +117,7 @@ BEGIN
         UPDATE pyramid_positions SET position = new_position WHERE name = (push ->> 'prefix') || (push ->> 'cursor');
         PERFORM set_config('pyramid.outcome', 'accepted ' || new_position, true);
     END IF;
-    PERFORM set_config('pyramid.is_unfinished', 'off', true);
+    PERFORM set_config('pyramid.is_unfinished', 'off', true), set_config('pyramid.accepted_offset', coalesce(accepted_offset, ''), true);
     RETURN concat_ws(' ', 'pyramid', pyramid_revision(), current_setting('pyramid.outcome'));
 END $$;
 

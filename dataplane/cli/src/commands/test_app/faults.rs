@@ -152,7 +152,7 @@ async fn wait_for_move(probe: &Probe, stream: &TestStream, has_ended: &Cell<bool
     stream.at.offset
 }
 
-/// Pushes a sample and then the bad record. If only the sample is accepted, the rest is pushed again.
+/// Pushes the bad record alone, as the pusher does in the end, then after a sample, and then between two.
 pub(super) async fn rejection(probe: &mut Probe, setup: &Setup) -> CheckResult {
     if setup.never_rejects {
         return Ok(Verdict::NotApplicable);
@@ -164,39 +164,56 @@ pub(super) async fn rejection(probe: &mut Probe, setup: &Setup) -> CheckResult {
     };
     let bad = Records::from_values([bad]).context("encode --bad-record")?;
     let mut stream = probe.started_stream(1).await?;
-    let bad_offset = stream.at.offset + 1;
     let counted_before = setup.count().await?;
-    let accepted_before = probe.accepted_records;
-    for samples in [vec![stream.at.offset], Vec::new()] {
-        let mut push = probe.records_at(&stream, stream.at, &samples, bad_offset + 1)?;
-        push.batches
-            .push(Batch::new(Offset::new(bad_offset), SystemClock.wall_ms(), &bad).encode());
-        match send_faulty(probe, "--bad-record", &mut stream, push).await? {
-            Some(PushResult::Rejected(pb::Rejected { offset, .. })) if offset != bad_offset => {
-                return Err(Failure::Broken(format!(
-                    "offset {offset} was rejected instead of {bad_offset}"
-                )));
-            }
-            Some(PushResult::Accepted(_)) if stream.at.offset == bad_offset => {}
-            Some(PushResult::Accepted(_)) => break,
-            Some(_) | None => {
-                // This commits anything that the handler has left in an open transaction.
-                probe.advance(&mut stream, 1).await?;
-                return Ok(Verdict::Pass);
-            }
+    if passes_bad_record(probe, &mut stream, &bad, 0, 0).await? {
+        // Only this count shows what has become of the record, because no sample can offset it.
+        if setup.count_since(counted_before).await? < Some(1) {
+            let detail = "the application accepted --bad-record, but --count-command did not count \
+                          it, so the record was dropped";
+            return Err(Failure::Broken(detail.to_owned()));
+        }
+        let advice = "the application applied --bad-record; pass another value, or --never-rejects";
+        return Ok(Verdict::NotChecked(advice.to_owned()));
+    }
+    for samples_after in [0, 1] {
+        if passes_bad_record(probe, &mut stream, &bad, 1, samples_after).await? {
+            let detail = "the application refused --bad-record alone, but accepted it among others";
+            return Err(Failure::Broken(detail.to_owned()));
         }
     }
-    let accepted = probe.accepted_records - accepted_before;
-    let applied = setup.count_since(counted_before).await?;
-    if applied.is_some_and(|applied| applied < i128::from(accepted)) {
-        return Err(Failure::Broken(
-            "the application accepted --bad-record, but --count-command did not count it, so the \
-             record was dropped"
-                .to_owned(),
-        ));
+    Ok(Verdict::Pass)
+}
+
+/// Pushes the bad record with up to one sample on each side, and returns whether the application has
+/// moved past it.
+async fn passes_bad_record(
+    probe: &mut Probe,
+    stream: &mut TestStream,
+    bad: &Records,
+    samples_before: u8,
+    samples_after: u8,
+) -> Result<bool, Failure> {
+    let bad_offset = stream.at.offset + u64::from(samples_before);
+    let end = bad_offset + 1 + u64::from(samples_after);
+    let mut samples: Vec<u64> = (stream.at.offset..end).collect();
+    samples.retain(|offset| *offset != bad_offset);
+    let mut push = probe.records_at(stream, stream.at, &samples, end)?;
+    let batch = Batch::new(Offset::new(bad_offset), SystemClock.wall_ms(), bad);
+    push.batches.insert(samples_before.into(), batch.encode());
+    let result = send_faulty(probe, "--bad-record", stream, push).await?;
+    if let Some(PushResult::Rejected(pb::Rejected { offset, .. })) = result
+        && offset != bad_offset
+    {
+        return Err(Failure::Broken(format!(
+            "offset {offset} was rejected instead of {bad_offset}"
+        )));
     }
-    let advice = "the application applied --bad-record; pass another value, or --never-rejects";
-    Ok(Verdict::NotChecked(advice.to_owned()))
+    if stream.at.offset > bad_offset {
+        return Ok(true);
+    }
+    // This commits anything that the handler has left in an open transaction.
+    probe.advance(stream, 1).await?;
+    Ok(false)
 }
 
 /// Pushes a sample again at the next offset, which violates any unique key on the records. The
