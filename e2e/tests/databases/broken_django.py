@@ -14,6 +14,7 @@ from django.conf import settings
 from django.core.servers import basehttp
 from django.core.wsgi import get_wsgi_application
 from django.db import IntegrityError, connection, models, transaction
+from django.db.backends.postgresql.features import DatabaseFeatures
 from django.http import HttpResponse, JsonResponse
 from django.urls import path
 
@@ -21,6 +22,7 @@ PORT, VERSION = sys.argv[1:]
 URL = urlsplit(os.environ["DATABASE_URL"])
 DATABASE = {"ENGINE": "django.db.backends.postgresql", "HOST": URL.hostname, "PORT": URL.port, "USER": URL.username, "NAME": URL.path[1:]}
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], LOGGING_CONFIG=None, DATABASES={"default": DATABASE | {"ATOMIC_REQUESTS": True}})
+DatabaseFeatures.minimum_database_version = (13,)  # Django would refuse the oldest version that Pyramid supports.
 django.setup()
 
 

@@ -299,6 +299,9 @@ class Django(Framework, Project):
             DATABASES = {dict(default=database)}
             DEBUG = False
             ALLOWED_HOSTS = ["127.0.0.1", "{HOST}"]
+            # Django would refuse the oldest version of PostgreSQL that Pyramid supports.
+            from django.db.backends.postgresql.features import DatabaseFeatures
+            DatabaseFeatures.minimum_database_version = (13,)
             """))
         self.copy_application("django")
         self.shell(self.block("pyramid sql"))

@@ -29,7 +29,7 @@ class ConnectionTest(OutboxTest):
         self.allow("host")
 
     def set_password(self, password):
-        self.server.admin.run_script(f"ALTER ROLE sender PASSWORD '{password}'")
+        self.server.admin.run_script(f"SET password_encryption = 'scram-sha-256'; ALTER ROLE sender PASSWORD '{password}'")
 
     def allow(self, connection_type):
         rules = f"{connection_type} all sender all scram-sha-256\nhost all sender all reject\nhost all,replication all all trust\n"
