@@ -230,7 +230,7 @@ fn page_asks_for_the_complete_cli_before_a_command() {
         let body = page.text().splitn(3, "\n\n").nth(2)?;
         let (first, _) = commands(body).next()?;
         let is_announced = body[..first].contains(COMPLETE_CLI);
-        let advice = "a command needs the complete CLI, so link to install.md#get-the-cli first";
+        let advice = "link to docs/guides/install.md#get-the-cli before the first command";
         (!is_announced).then(|| format!("{}: {advice}", page.path))
     });
     assert_no_problems(&problems.collect::<Vec<_>>());
