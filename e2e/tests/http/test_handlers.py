@@ -40,7 +40,7 @@ class Application:
         return stored == base
 
     def apply(self, push):
-        # pyramid_begin refuses a push without a timeout too.
+        # A database would refuse a push without a timeout too.
         if not push["timeout_ms"] or any(record["value"] == "bad" for record in push["records"]):
             return 500, None
         self.applied += len(push["records"])
@@ -189,9 +189,14 @@ class AppliesWithTheNextPush(Application):
         return super().apply(push | {"records": []} if self.queued else push)
 
 
-class DropsBadRecords(Application):
+class AppliesBadRecords(Application):
     """This one is correct, but cannot show a rollback."""
 
+    def apply(self, push):
+        return super().apply(push | {"records": [record | {"value": ""} for record in push["records"]]})
+
+
+class DropsBadRecords(Application):
     def apply(self, push):
         return super().apply(push | {"records": [record for record in push["records"] if record["value"] != "bad"]})
 
@@ -342,7 +347,7 @@ class Handlers(TestCase):
     def test_correct_handlers_fail_no_rule(self):
         for application in [IgnoresDuplicates, AcceptsOneRecord, LimitsTheRequestSize]:
             self.assertEqual(self.results_of(application()), {RESTART_RULE: "not_checked"}, application)
-        self.assertEqual(self.results_of(DropsBadRecords()), dict.fromkeys([ROLLBACK_RULE, RESTART_RULE], "not_checked"))
+        self.assertEqual(self.results_of(AppliesBadRecords()), dict.fromkeys([ROLLBACK_RULE, RESTART_RULE], "not_checked"))
 
     def test_commit_may_follow_the_response(self):
         self.assertEqual(self.state_of("Records are accepted", CommitsAfterTheResponse()), "ok")
@@ -406,7 +411,8 @@ class Handlers(TestCase):
             (HasOnePosition, "Each stream has its own position"),
             (RestartsWithEachPusher, "The first push stores a position, once"),
             (Has32BitOffsets, "Large offsets are exact"),
-            (DoesNotRollBack, "A bad record is refused, and its push has no effect"),
+            (DoesNotRollBack, ROLLBACK_RULE),
+            (DropsBadRecords, ROLLBACK_RULE),
             (CatchesADuplicateKey, DUPLICATE_RULE),
             (CommitsARefusal, DUPLICATE_RULE),
             (AppliesTenRecords, "Records are accepted"),
