@@ -7,12 +7,11 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
+use pyramid_e2e::process::program;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 
 use super::shop::{Shop, TIMEOUT_FLAG};
-
-const MIGRATION: &str = include_str!("../../../../dataplane/cli/src/commands/sql/postgresql.sql");
 
 const POSTGRESQL_SCRIPT: &str = "set -e
 PATH=$(echo /usr/lib/postgresql/*/bin | tr ' ' :):$PATH
@@ -122,7 +121,9 @@ impl<'a> Database<'a> {
                 namespace: shop.namespace,
             },
         };
-        database.query(&format!("{MIGRATION}{schema}")).await?;
+        let print_sql = format!("'{}' sql postgresql", program("pyramid")?.display());
+        let migration = shop.cluster.shell(&print_sql).await?;
+        database.query(&(migration + schema)).await?;
         Ok(database)
     }
 
