@@ -146,7 +146,7 @@ DECLARE
         || 'In a test, use pyramid_test_ticket()';
 BEGIN
     RAISE WARNING USING MESSAGE = 'pyramid_begin ends this session, because ' || reason;
-    -- The other pushes now wait for this connection, so they fail with it even if the handler reconnects.
+    -- A push that uses this connection within the second fails with it, instead of continuing after a reconnect.
     BEGIN
         PERFORM pg_sleep(1);
     EXCEPTION WHEN query_canceled THEN
