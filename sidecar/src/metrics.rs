@@ -253,6 +253,22 @@ impl Collector for OutboxCollector {
             backlogs().map(|(labels, backlog)| (labels, backlog.oldest_age.as_secs_f64())),
         )?;
         scrape.gauges(
+            "outbox_lost_transactions",
+            None,
+            "Records whose transactions the outbox's database has lost, until a person deletes \
+             them from pyramid_outbox_lost; counted up to 10000, and absent while unknown. Labels: \
+             stream. Stable",
+            backlogs().map(|(labels, backlog)| (labels, backlog.lost_transactions)),
+        )?;
+        let throttled = streams.first().map(|_| self.0.is_throttled());
+        scrape.gauges(
+            "outbox_throttled",
+            None,
+            "1 while the pusher polls its outbox less often, because its queries are expensive \
+             for the database. Stable",
+            throttled.map(|it| ([], u64::from(it))),
+        )?;
+        scrape.gauges(
             "outbox_paused",
             None,
             "1 if the outbox is paused for a stream that this pusher sends; absent while unknown. \

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use pyramid_outbox::Config;
 use pyramid_outbox::connection::Source;
 use pyramid_outbox::{STREAMS_MAX, StreamStatus};
 use pyramid_protocol::{SqlRevisions, StreamName};
@@ -43,17 +44,6 @@ pub struct Args {
 /// Accepts any text, because clap would print a refused one with its password.
 fn url_source(text: &str) -> Result<Source, Infallible> {
     Ok(Source::Url(text.to_owned()))
-}
-
-/// The validated settings of an outbox.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
-    /// From 1 to [`STREAMS_MAX`] different streams, spelled as in the database.
-    pub streams: Vec<StreamName>,
-    /// The database.
-    pub source: Source,
-    /// The revisions of Pyramid's SQL that the pusher expects in the database.
-    pub sql_revisions: SqlRevisions,
 }
 
 /// An invalid list of streams.
@@ -102,6 +92,7 @@ impl Args {
             streams,
             source,
             sql_revisions: SqlRevisions::BUILT_IN,
+            lets_database_be_dropped: false,
         }))
     }
 }
@@ -177,6 +168,7 @@ mod tests {
     fn streams_are_listed_once_by_their_names() {
         let expected = Config {
             sql_revisions: SqlRevisions::BUILT_IN,
+            lets_database_be_dropped: false,
             streams: vec!["b".parse().unwrap(), "shop/a".parse().unwrap()],
             source: Source::Directory("db".into()),
         };
@@ -204,6 +196,7 @@ mod tests {
                 backlog: Some(Backlog {
                     rows: 1,
                     oldest_age: Duration::from_millis(age_ms),
+                    lost_transactions: 0,
                 }),
                 is_paused,
                 error: reason.map(|reason| Problem {

@@ -1,7 +1,7 @@
 //! Writes and checks an export: the records of a stream as JSON lines, between markers.
 //!
 //! ```json
-//! {"export":"start","stream":"orders"}
+//! {"export":"start","stream":"orders","stream_id":4711}
 //! {"export":"gap","from_offset":0,"to_offset":7}
 //! {"offset":7,"time_ms":1790000000000,"value":"tea","headers":[]}
 //! {"export":"cursor","name":"outbox","value":"12"}
@@ -18,7 +18,13 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset};
 use serde::{Deserialize, Serialize};
 
-use crate::output::{Output, print_notice};
+use crate::output::{Output, pluralize, print_notice};
+
+/// What to do about the abandoned records of an outbox.
+pub(crate) const OUTBOX_SALVAGE_ADVICE: &str = "An outbox resends the abandoned records that its \
+    database still has, so an import into the same stream leaves its records out. Before you discard \
+    the epoch, list those that exist nowhere else: \
+    docs/guides/restore-records.md#check-the-records-of-an-outbox";
 
 /// The warning for a stream that was rebuilt from its chunks.
 pub(crate) const LOST_CURSORS: &str =
@@ -33,21 +39,14 @@ const NOT_AN_EXPORT: &str =
 pub(crate) enum Marker {
     Start {
         stream: String,
+        stream_id: Option<u64>,
     },
     /// These records are lost. The end is exclusive.
-    Gap {
-        from_offset: u64,
-        to_offset: u64,
-    },
+    Gap { from_offset: u64, to_offset: u64 },
     /// Something may be missing that has no known offsets.
-    Warning {
-        message: String,
-    },
+    Warning { message: String },
     /// It has no owner, because the producers of a copy may have other identities.
-    Cursor {
-        name: String,
-        value: String,
-    },
+    Cursor { name: String, value: String },
     /// The count includes the first line and this one.
     End {
         first_offset: u64,
@@ -85,6 +84,7 @@ impl<'a> ExportPrinter<'a> {
     /// Starts an export in which each of the `offsets` is either a record or part of a gap.
     pub(crate) fn start(
         stream: &str,
+        stream_id: u64,
         offsets: Range<Offset>,
         output: &'a mut Output,
     ) -> anyhow::Result<Self> {
@@ -96,6 +96,7 @@ impl<'a> ExportPrinter<'a> {
         };
         printer.marker(&Marker::Start {
             stream: stream.to_owned(),
+            stream_id: Some(stream_id),
         })?;
         Ok(printer)
     }
@@ -174,6 +175,12 @@ pub(crate) struct ExportMetadata {
 /// Checks that the lines of an import are one whole export.
 #[derive(Debug, Default)]
 pub(crate) struct ExportChecker {
+    /// The id of the stream into which the export is imported.
+    target_id: Option<u64>,
+    /// Whether the export is of that stream, and so of a history that a recovery has abandoned. An
+    /// outbox sends such records again by itself, so its records and cursors are left out.
+    is_salvage: bool,
+    outbox_record_count: u64,
     phase: Phase,
     line_count: u64,
     metadata: ExportMetadata,
@@ -188,27 +195,42 @@ enum Phase {
 }
 
 impl ExportChecker {
+    pub(crate) fn new(target_id: Option<u64>) -> Self {
+        Self {
+            target_id,
+            ..Self::default()
+        }
+    }
+
     /// Returns whether an export has started, but not ended.
     pub(crate) fn is_open(&self) -> bool {
         self.phase == Phase::Started
     }
 
-    pub(crate) fn record(&mut self) -> anyhow::Result<()> {
+    /// Counts a record with these headers, and returns whether to import it.
+    pub(crate) fn record(&mut self, headers: &[pb::Header]) -> anyhow::Result<bool> {
         self.count_line()?;
         ensure!(self.is_open(), NOT_AN_EXPORT);
-        Ok(())
+        let is_left_out = self.is_salvage && pyramid_outbox::is_own_record(headers);
+        self.outbox_record_count += u64::from(is_left_out);
+        Ok(!is_left_out)
     }
 
     pub(crate) fn marker(&mut self, marker: Marker) -> anyhow::Result<()> {
         self.count_line()?;
         self.metadata.notices.extend(marker.notice());
         match marker {
-            Marker::Start { .. } if self.phase == Phase::Empty => self.phase = Phase::Started,
+            Marker::Start { stream_id, .. } if self.phase == Phase::Empty => {
+                self.phase = Phase::Started;
+                self.is_salvage = stream_id.is_some() && stream_id == self.target_id;
+            }
             Marker::Start { .. } => {
                 bail!("an export starts within the input; import it separately")
             }
             _ if !self.is_open() => bail!(NOT_AN_EXPORT),
             Marker::Gap { .. } | Marker::Warning { .. } => {}
+            Marker::Cursor { name, .. }
+                if self.is_salvage && pyramid_outbox::is_own_cursor(&name) => {}
             Marker::Cursor { name, value } => self.metadata.cursors.push(pb::SetCursor {
                 name,
                 value: Some(value),
@@ -227,7 +249,12 @@ impl ExportChecker {
     }
 
     /// Checks that the input may end here.
-    pub(crate) fn finish(self) -> anyhow::Result<ExportMetadata> {
+    pub(crate) fn finish(mut self) -> anyhow::Result<ExportMetadata> {
+        if self.outbox_record_count > 0 {
+            let count = pluralize(self.outbox_record_count, "record");
+            let notice = format!("left out {count} of an outbox. {OUTBOX_SALVAGE_ADVICE}");
+            self.metadata.notices.push(notice);
+        }
         match self.phase {
             Phase::Empty => bail!("the input is empty, so its export or its copy may have failed"),
             Phase::Started => bail!(

@@ -8,6 +8,7 @@ use pyramid_storage::ObjectNames;
 use pyramid_writer::recover::{AbandonedEpoch, Loss, RecoveryReport, SkippedObject};
 use serde_json::{Value, json};
 
+use crate::export_file::OUTBOX_SALVAGE_ADVICE;
 use crate::output::{Output, format_table, format_time, known_time, pluralize};
 
 /// Explains the mark that a rebuild from chunks leaves on a stream.
@@ -186,10 +187,12 @@ pub(crate) fn abandoned_lines(epochs: &[AbandonedEpoch]) -> Vec<String> {
             .chain([epoch.note()])
     });
     let has_commands = epochs.iter().any(|it| !it.streams.is_empty());
-    let advice = "To export them, add the same flags for the object store and the key file.";
-    lines
-        .chain(has_commands.then(|| advice.to_owned()))
-        .collect()
+    let advice = [
+        "To export them, add the same flags for the object store and the key file.",
+        OUTBOX_SALVAGE_ADVICE,
+    ];
+    let advice = advice.into_iter().filter(|_| has_commands);
+    lines.chain(advice.map(str::to_owned)).collect()
 }
 
 pub(crate) fn abandoned_json(epochs: &[AbandonedEpoch]) -> Vec<Value> {

@@ -171,7 +171,8 @@ impl Client {
         }
     }
 
-    /// Sets or removes cursors of a stream. Requires the `manage` permission.
+    /// Sets or removes cursors of a stream. Requires the `manage` permission, unless the caller
+    /// removes its own cursor.
     ///
     /// # Errors
     ///

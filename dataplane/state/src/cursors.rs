@@ -1,6 +1,7 @@
 //! [`Cursors`], the named values that a stream compares and stores together with an append.
 //!
-//! A missing cursor tells its producer to start again, so only an administrator removes one.
+//! A missing cursor tells its producer to start again, so only an administrator or its owner
+//! removes one.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -95,6 +96,16 @@ impl Cursors {
             .by_name
             .range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         range.map(|(name, cursor)| (&**name, &**cursor))
+    }
+
+    /// Returns whether a cursor exists, and belongs to `identity` together with those of its shards.
+    #[must_use]
+    pub fn owns(&self, identity: &str, parent: &str) -> bool {
+        let mut shards = self
+            .after(parent)
+            .filter(|(name, _)| without_shard(name) == parent);
+        self.get(parent).is_some_and(|it| it.owner == identity)
+            && shards.all(|(_, it)| it.owner == identity)
     }
 
     /// Returns the number of cursors.

@@ -187,14 +187,19 @@ def postgresql_template():
 class PostgreSQL:
     """A server whose databases belong to `app`, a role without any privileges."""
 
-    def __init__(self, test):
+    def __init__(self, test, **settings):
         self.test = test
         self.port = next(PORTS)
         self.admin = PostgreSQLDatabase(self, "postgres", role="postgres")
-        data = test.server_directory()
-        run("cp", "--archive", "--no-target-directory", os.environ["POSTGRESQL_TEMPLATE"], data)
+        data = self.new_data_directory()
+        (data / "postgresql.auto.conf").write_text("".join(f"{name} = '{value}'\n" for name, value in settings.items()))
         self.start(data)
         self.admin.query("CREATE ROLE app LOGIN")
+
+    def new_data_directory(self):
+        data = self.test.server_directory()
+        run("cp", "--archive", "--no-target-directory", os.environ["POSTGRESQL_TEMPLATE"], data)
+        return data
 
     def start(self, data):
         self.data = data
@@ -209,6 +214,35 @@ class PostgreSQL:
     def create_database(self, name="shop"):
         self.admin.query(f"CREATE DATABASE {name} OWNER app")
         return PostgreSQLDatabase(self, name)
+
+    def upgrade(self):
+        """Moves the data into a new cluster with pg_upgrade, which also accepts the same version."""
+        self.process.send_signal(signal.SIGINT)
+        self.process.wait()
+        data = self.new_data_directory()
+        for it in [self.data, data]:
+            (it / "pg_hba.conf").write_text("local all all trust\nhost all,replication all all trust\n")
+        programs = Path(program("postgres")).resolve().parent
+        subprocess.run([programs / "pg_upgrade", "--username=postgres", f"--old-bindir={programs}", f"--new-bindir={programs}", f"--old-datadir={self.data}",
+                        f"--new-datadir={data}"], cwd=self.test.server_directory(), user=SERVER_USER, stdout=self.test.log, check=True)
+        self.start(data)
+
+    def move_logically(self, name="shop"):
+        """Returns a database on a new server, into which logical replication has copied all rows. It needs `wal_level`."""
+        source, server = PostgreSQLDatabase(self, name, role="postgres"), PostgreSQL(self.test, wal_level="logical")
+        moved = server.create_database(name)
+        target = PostgreSQLDatabase(server, name, role="postgres")
+        target.run_script(run(program("pg_dump"), "--schema-only", "--no-publications", "--no-subscriptions", source.url))
+        source.query(f"CREATE PUBLICATION to_{server.port} FOR ALL TABLES")
+        target.query(f"CREATE SUBSCRIPTION move CONNECTION '{source.url}' PUBLICATION to_{server.port}")
+        self.test.until("all tables are copied", lambda: target.value("SELECT every(srsubstate = 'r') FROM pg_subscription_rel"))
+        return moved
+
+    def end_move(self, moved):
+        """Waits until `moved` has all changes, and ends the replication."""
+        end = self.admin.value("SELECT pg_current_wal_lsn()::text")
+        self.test.until("the move is complete", lambda: self.admin.value("SELECT every(confirmed_flush_lsn >= %s::pg_lsn) FROM pg_replication_slots", [end]))
+        PostgreSQLDatabase(moved.server, moved.name, role="postgres").query("DROP SUBSCRIPTION move")
 
     def lagging_standby(self):
         """Returns a physical standby that has all commits until now, and receives no later ones."""

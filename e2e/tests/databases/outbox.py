@@ -12,10 +12,11 @@ from fixtures import HOST, PORTS, PgBouncer, PostgreSQL, TestCase
 from harness import RECIPES, ROOT
 
 GUIDE = (ROOT / "docs/guides/outbox.md").read_text()
-LOST_TRANSACTION = "the database has lost the transaction of a record"
+OUTBOX_TABLES = ", ".join(f"pyramid_outbox{it}" for it in ["", "_batches", "_lost", "_queue", "_settings", "_streams"])
 TO_CONSUMER = "--subscriptions=totals=http://127.0.0.1:8081/"
 CANNOT_SEND = "the outbox cannot send"
-SAMPLE = re.compile(r'(?m)^pyramid_pusher_outbox_(\w+)\{(.*)\} (\S+)$')
+BELOW_BOUND = "rows waited below the bound of the outbox's scans, and are sent late"
+SAMPLE = re.compile(r'(?m)^pyramid_pusher_outbox_(\w+)\{(.+)\} (\S+)$')
 
 
 def from_guide(text):
@@ -32,16 +33,16 @@ def headers_of(record):
 class Pusher:
     """A pusher without subscriptions. `url` is None if the flags name the database."""
 
-    def __init__(self, test, url, *flags, streams="orders", node=None, tls=".pyramid/tls/pusher", **options):
+    def __init__(self, test, url, *flags, streams="orders", node=None, tls=".pyramid/tls/pusher", writer=f"{HOST}:7400", **options):
         self.test = test
         self.local_port = next(PORTS)
         self.ops = f"{node.address if node else HOST}:{next(PORTS)}"
         self.log = test.directory / f"pusher-{self.local_port}.log"
         with open(self.log, "w") as log:
             self.process = (node or test).start(
-                "pyramid-pusher", f"--writer={HOST}:7400", f"--tls={tls}", f"--store-dir={test.directory}/.pyramid/objects",
+                "pyramid-pusher", f"--writer={writer}", f"--tls={tls}", f"--store-dir={test.directory}/.pyramid/objects",
                 f"--local-listen=127.0.0.1:{self.local_port}", f"--ops-listen={self.ops}", "--log-format=json",
-                f"--outbox={streams}", *([f"--outbox-url={url}"] if url else []), *flags, stderr=log, **options)
+                *([f"--outbox={streams}"] if streams else []), *([f"--outbox-url={url}"] if url else []), *flags, stderr=log, **options)
 
     def kill(self):
         self.assert_running()
@@ -82,17 +83,26 @@ class Pusher:
         self.test.until(f"the pusher reports {reason}", lambda: self.metrics(stream).get("error") == reason)
         return self.wait_logged(CANNOT_SEND, reason=reason)["error"]
 
+    def wait_remedy(self, reason, function, stream="orders"):
+        """Returns the call of the function that the error with this reason advises."""
+        self.test.until(f"the pusher reports {reason}", lambda: self.metrics(stream).get("error") == reason)
+        errors = [it["error"] for it in self.events(CANNOT_SEND) + self.events("the outbox needs attention") if it["reason"] == reason]
+        return re.search(rf"SELECT \S+{function}\(.*?\)", errors[-1])[0]
+
     def wait_idle(self, stream="orders"):
-        idle = {"unsent_rows": 0, "oldest_unsent_age_seconds": 0, "paused": 0}
-        self.test.until(f"the pusher reports that {stream} is sent", lambda: self.metrics(stream) == idle)
+        idle = {"unsent_rows": 0, "oldest_unsent_age_seconds": 0, "paused": 0, "lost_transactions": 0}
+        self.test.until(f"the pusher reports that {stream} is sent", lambda: (gauges := self.metrics(stream)).keys() == idle.keys()
+                        and gauges | {"lost_transactions": 0} == idle)
 
 
 class DatabaseTest(TestCase):
     """Has `self.server`, and on it `self.db` with Pyramid's migration."""
 
+    server_settings = {}
+
     def setUp(self):
         super().setUp()
-        self.server = PostgreSQL(self)
+        self.server = PostgreSQL(self, **self.server_settings)
         self.db = self.create_database("shop")
 
     def create_database(self, name):
@@ -104,6 +114,12 @@ class DatabaseTest(TestCase):
         """Publishes the values in one transaction. Returns their marks."""
         rows = (db or self.db).query("SELECT pyramid_publish(%s, %s, value)::text FROM unnest(%s::text[]) value", [stream, key, list(values)])
         return [mark for (mark,) in rows]
+
+    def cursor_name(self, db=None):
+        return (db or self.db).value("SELECT concat('outbox-', (SELECT database_id FROM pyramid_outbox_settings))")
+
+    def lost_marks(self, db=None):
+        return [str(mark) for _, _, mark, _ in (db or self.db).query(from_guide("FROM pyramid_outbox_lost ORDER BY"))]
 
 
 class OutboxTest(DatabaseTest):
@@ -146,20 +162,21 @@ class OutboxTest(DatabaseTest):
         self.pushers.append(Pusher(self, url, *flags, **options))
         return self.pushers[-1]
 
-    def cursor(self, stream="orders", name="outbox"):
+    def cursor(self, stream="orders", name=None):
+        name = name or self.cursor_name()
         cursors = map(json.loads, self.pyramid("stream", "cursor", "ls", stream, "--output=json").splitlines())
         return next((it["value"] for it in cursors if it["name"] == name), "")
 
     def wait_sent(self, stream="orders", db=None):
         """Waits until no row waits and the cursor names the last batch. It does not trust a pusher's report."""
         def is_sent():
-            [(is_waiting, last_batch, cursor_name)] = (db or self.db).query("""
-                SELECT EXISTS (SELECT FROM pyramid_outbox WHERE stream = %(stream)s AND batch IS NULL),
+            [(is_waiting, last_batch, start)] = (db or self.db).query("""
+                SELECT EXISTS (SELECT FROM pyramid_outbox_queue WHERE stream = %(stream)s)
+                           OR EXISTS (SELECT FROM pyramid_outbox WHERE stream = %(stream)s AND NOT is_tracked),
                        (SELECT name FROM pyramid_outbox_batches WHERE stream = %(stream)s ORDER BY number DESC LIMIT 1),
-                       cursor
-                FROM pyramid_outbox_settings""", {"stream": stream})
-            cursor = self.cursor(stream, cursor_name)
-            return not is_waiting and (cursor == last_batch if cursor else (last_batch or "0:").startswith("0:"))
+                       coalesce((SELECT start_number FROM pyramid_outbox_streams WHERE stream = %(stream)s), 0)""", {"stream": stream})
+            cursor = self.cursor(stream, self.cursor_name(db))
+            return not is_waiting and (cursor == last_batch if cursor else (last_batch or "0:").startswith(f"{start}:"))
 
         self.until(f"the rows of {stream} are sent", is_sent)
 
@@ -171,6 +188,11 @@ class OutboxTest(DatabaseTest):
         pusher.wait_idle()
         pusher.kill()
 
+    def next_batch(self, cursor):
+        """Returns the call that a pusher makes for `orders` with this value of the cursor."""
+        info = self.api.get("/streams/orders").json()["next"].split(":")
+        return f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), {info[0]}, {info[1]}, '{cursor}')"
+
     def end(self, stream="orders"):
         return self.api.get(f"/streams/{stream}").json()["next_offset"]
 
@@ -179,6 +201,20 @@ class OutboxTest(DatabaseTest):
 
     def assert_stream(self, *values, stream="orders"):
         self.assertEqual([it["value"] for it in self.records(stream)], list(values))
+
+    def start_consumer(self):
+        """Starts an application for pushers with TO_CONSUMER. Returns its database, which is on another server."""
+        db = PostgreSQL(self).create_database()
+        db.migrate()
+        self.start(sys.executable, RECIPES / "projection.py", env=db.environment())
+        self.pyramid("sub", "apply", "totals", "--stream=orders", "--attach=pusher")
+        return db
+
+    def wait_consumed(self, pusher):
+        """Asks a pusher with TO_CONSUMER, because that of `pyramid dev` is not in the subscription."""
+        url = f"http://127.0.0.1:{pusher.local_port}/v1/streams/orders/applied"
+        end = self.api.get("/streams/orders").json()["next"]
+        self.until("the consumer has all records", lambda: self.api.get(url, params={"position": end}).is_success)
 
 
 class PooledTest(OutboxTest):
@@ -216,9 +252,9 @@ class PooledTest(OutboxTest):
     def set_cursor(self, has_stream_gone_back=False):
         """Follows the guide for an outbox that has stopped."""
         self.follow_guide("COPY sent FROM STDIN")
-        batches = self.db.query(from_guide("SELECT name, sent_at"))
-        archived = [name for name, _, archived_at in batches if archived_at]
-        self.follow_guide("cursor set orders outbox NAME", NAME=batches[0][0] if has_stream_gone_back else archived[-1])
+        batches = self.db.query(from_guide("AS cursor, name, sent_at"))
+        cursor, name, *_ = batches[0] if has_stream_gone_back else [it for it in batches if it[3]][-1]
+        self.follow_guide("cursor set orders CURSOR NAME", CURSOR=cursor, NAME=name)
         self.wait_sent()
 
     def set_cursor_from_last_record(self):
@@ -241,20 +277,6 @@ class PooledTest(OutboxTest):
         pusher.wait_idle()
         self.wait_sent(db=options.get("db"))
         pusher.kill()
-
-    def start_consumer(self):
-        """Starts an application for pushers with TO_CONSUMER. Returns its database, which is on another server."""
-        db = PostgreSQL(self).create_database()
-        db.migrate()
-        self.start(sys.executable, RECIPES / "projection.py", env=db.environment())
-        self.pyramid("sub", "apply", "totals", "--stream=orders", "--attach=pusher")
-        return db
-
-    def wait_consumed(self, pusher):
-        """Asks a pusher with TO_CONSUMER, because that of `pyramid dev` is not in the subscription."""
-        url = f"http://127.0.0.1:{pusher.local_port}/v1/streams/orders/applied"
-        end = self.api.get("/streams/orders").json()["next"]
-        self.until("the consumer has all records", lambda: self.api.get(url, params={"position": end}).is_success)
 
     def values_from(self, offset):
         return [json.loads(it)["value"] for it in self.pyramid("stream", "read", "orders", f"--from={offset}", "--output=json").splitlines()]

@@ -172,6 +172,7 @@ class Framework:
             self.assertEqual(connection.execute("SELECT pyramid_begin(pyramid_test_ticket())").fetchone(), (True,))
             connection.execute("SELECT pyramid_publish('orders', value => 'tea')")
             connection.execute("SELECT pyramid_finish()")
+            connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
             connection.execute("SELECT pyramid_outbox_poll('{orders}', '{NULL}', true)")
             connection.rollback()
 

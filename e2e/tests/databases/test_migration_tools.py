@@ -9,7 +9,8 @@ from harness import ROOT, ticket
 TOOLS = ROOT / ".tools"
 PYTHON = TOOLS / "python-orms/bin/python"
 POSITIONS = {"s:a": "7:0:1"}
-TABLES = ["pyramid_outbox", "pyramid_outbox_batches", "pyramid_outbox_settings", "pyramid_positions"]
+TABLES = ["pyramid_outbox", "pyramid_outbox_batches", "pyramid_outbox_lost", "pyramid_outbox_queue", "pyramid_outbox_settings",
+          "pyramid_outbox_streams", "pyramid_positions"]
 FLYWAY_PROGRAM = """
 class Migrate {
   public static void main(String[] args) {

@@ -13,7 +13,7 @@ from psycopg.types.json import Json, Jsonb
 
 from fixtures import Node
 from gates import holding
-from outbox import CANNOT_SEND, LOST_TRANSACTION, TO_CONSUMER, DatabaseTest, PooledTest, headers_of
+from outbox import CANNOT_SEND, TO_CONSUMER, DatabaseTest, PooledTest, headers_of
 
 KEY_BYTES_MAX = 2048
 CONTENT_BYTES_MAX = 1_000_000
@@ -41,7 +41,7 @@ class Rows(PooledTest):
         self.send()
         for record, mark, (_, key, value, headers) in zip(self.records("orders"), marks, cases, strict=True):
             actual = headers_of(record)
-            self.assertRegex(actual.pop("outbox-batch"), r"^\d+:\S+ \d+:\S+ \d+ outbox$")
+            self.assertRegex(actual.pop("outbox-batch"), rf"^\d+:\S+ \d+:\S+ \d+ {self.cursor_name()}$")
             is_equal = (field_bytes(record, "key"), field_bytes(record, "value"), actual) == (key, value, headers | {"outbox-mark": mark})
             self.assertTrue(is_equal, f"{record!r:.500}")
 
@@ -159,6 +159,17 @@ class Rows(PooledTest):
         self.start_pusher()
         self.publish("tea")
         self.archive_batches()
+        self.follow_guide("SET retention", **{"6 hours": "0"})
+        self.wait_for_rows()
+
+    def test_clock_that_was_ahead_does_not_stop_expiry(self):
+        self.start_pusher()
+        for value in ["tea", "milk"]:
+            self.publish(value)
+            self.archive_batches()
+        self.age("-10 years")
+        self.publish("rice")
+        self.archive_batches()
         self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
         self.wait_for_rows()
 
@@ -203,7 +214,7 @@ class Streams(PooledTest):
         pusher.wait_logged("rows wait for a stream that this outbox does not send", stream="payments")
         gauges = pusher.metrics("payments")
         self.assertGreaterEqual(gauges.pop("oldest_unsent_age_seconds"), 3600)
-        self.assertEqual(gauges, {"unsent_rows": 1001})
+        self.assertEqual(gauges, {"unsent_rows": 1001, "lost_transactions": 0})
         self.assertEqual((self.end(), self.end("payments")), (1, 0))
 
         self.start_pusher(streams="payments")
@@ -229,7 +240,7 @@ class Streams(PooledTest):
             # A missing permission to read would otherwise show up only during a failover.
             with self.stopped("DENIED", tls=has):
                 self.pyramid("stream", "grant", "orders", f"--{lacks}=may-{has}")
-            self.pyramid("stream", "cursor", "set", "orders", "outbox", "--owner=")
+            self.pyramid("stream", "cursor", "set", "orders", self.cursor_name(), "--owner=")
         self.assert_stream("read", "append")
 
     def test_invalid_row_is_named_and_holds_up_only_its_stream(self):
@@ -280,13 +291,16 @@ class Streams(PooledTest):
         self.assert_stream("tea", "milk")
 
     def test_stream_is_renamed_without_a_repeat(self):
-        self.send("tea")
+        pusher = self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
+        pusher.kill()
         self.publish("milk")
-        self.pyramid("stream", "cursor", "set", "payments", "outbox", self.cursor())
         self.assertRaisesRegex(psycopg.IntegrityError, "update pyramid_outbox_batches first",
                                self.db.query, "UPDATE pyramid_outbox SET stream = 'payments'")
         self.rename_orders("payments")
-        self.start_pusher(streams="payments")
+        pusher = self.start_pusher(streams="payments")
+        self.db.query(pusher.wait_remedy("DESTINATION_CHANGED", "allow", "payments"))
         self.wait_sent("payments")
         self.assert_stream("milk", stream="payments")
 
@@ -298,10 +312,12 @@ class Streams(PooledTest):
         self.publish("rice", stream="payments")
         pusher = self.start_pusher(streams="payments")
         self.assertIn('belongs to the stream "orders"', pusher.wait_error("DESTINATION_CHANGED", "payments"))
+        pusher.kill()
         self.rename_orders("payments")
+        self.db.query(self.start_pusher(streams="payments").wait_remedy("DESTINATION_CHANGED", "allow", "payments"))
         self.wait_sent("payments")
         self.assert_stream("tea", "after the export", "rice", stream="payments")
-        self.assertEqual(pusher.events(LOST_TRANSACTION), [])
+        self.assertEqual(self.lost_marks(), [])
 
     def test_headers_copied_from_another_stream_are_ignored(self):
         self.send("tea")
@@ -388,6 +404,7 @@ class Visibility(PooledTest):
             self.wait_sent(stream)
         self.archive_batches()
 
+        self.until("the bounds are raised", lambda: self.db.value("SELECT every(id_bound > last_id) FROM pyramid_outbox_batches WHERE number = 1"))
         next_transaction = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
         before = self.server.admin.value(next_transaction)
         # A slow machine can only lower this rate.
@@ -420,35 +437,14 @@ class Pods(PooledTest):
         self.wait_sent()
         self.assert_stream(*map(str, range(1, 401)))
 
-    def test_new_cursor_name_needs_the_value_of_the_old_one(self):
-        self.send("tea")
-        self.publish("milk")
-        self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'typo'")
-        with self.stopped("DESTINATION_CHANGED", 'sent to the stream and cursor "orders outbox"'):
-            self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'outbox'")
-
-        # The change must also be noticed once the first rows have expired.
-        self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
-        self.db.query("SELECT pyramid_outbox_expire('orders', %s)", [self.cursor()])
-        self.assertEqual(self.rows(), [])
-        self.publish("rice")
-        backup = self.db.dump()
-        self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'new'")
-        with self.stopped("DESTINATION_CHANGED"):
-            self.pyramid("stream", "cursor", "set", "orders", "new", self.cursor())
-        self.db.run_script(backup)
-        with self.stopped("DESTINATION_CHANGED", 'later rows were sent with the cursor "new"'):
-            self.db.query("UPDATE pyramid_outbox_settings SET cursor = 'new'")
-        self.assert_stream("tea", "milk", "rice")
-
-    def test_each_database_needs_its_own_cursor(self):
+    def test_several_databases_feed_one_stream(self):
         other = self.create_database("other")
         self.publish("other", db=other)
         self.publish("tea")
         backup = self.db.dump()
         self.send()
-        with self.stopped("CURSOR_UNKNOWN", "came from another database", db=other):
-            other.query("UPDATE pyramid_outbox_settings SET cursor = 'outbox-eu'")
+        self.start_pusher(db=other)
+        self.wait_sent(db=other)
         self.pyramid("stream", "append", "orders", "plain")
         self.send("milk")
         self.db.run_script(backup)
@@ -515,36 +511,6 @@ class SilentNodesWithoutPooler(SilentNodes):
 
 
 class Functions(DatabaseTest):
-    def test_round_reads_few_rows_of_a_large_table(self):
-        def rows_read(call):
-            """Counts the table rows and index entries that one call reads."""
-            with self.db.connect(autocommit=False) as connection:
-                connection.execute(f"SELECT * FROM {call}")
-                count = "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'pyramid_outbox%'"
-                return connection.execute(count).fetchone()[0]
-
-        poll = "pyramid_outbox_poll('{orders}', '{20000:x}', true)"
-        send = "pyramid_outbox_next_batch('orders', 'orders outbox', '20000:x'), pyramid_outbox_records('orders', batch_name, bytes)"
-        expire = "pyramid_outbox_expire('orders', '20000:x')"
-        # The statistics have 15 expired batches, and no waiting rows.
-        self.db.run_script("""
-            INSERT INTO pyramid_outbox_batches (stream, number, name, record_count, destination, sent_at, archived_at)
-            SELECT 'orders', n, n || ':x', 1, 'orders outbox', now(), now() - (n <= 15)::int * interval '25h' FROM generate_series(0, 20000) n;
-            INSERT INTO pyramid_outbox (stream, value, batch) SELECT 'orders', 'sent', generate_series(1, 20000);
-            ANALYZE pyramid_outbox, pyramid_outbox_batches""")
-        for _ in range(3):
-            self.assertLess(rows_read(expire), 200)
-            self.assertEqual(self.db.value("SELECT min(number) FROM pyramid_outbox_batches"), 15)
-        for call in [poll, send]:
-            self.assertIn(rows_read(call), range(1, 30), call)
-
-        self.db.query("INSERT INTO pyramid_outbox (stream, value) SELECT 'other', 'backlog' FROM generate_series(1, 50000)")
-        self.assertIn(rows_read(send), range(1, 30))
-        self.assertIn(rows_read(poll.replace("true", "false")), range(1, 30))
-        self.assertIn(rows_read(poll), range(10_000, 10_100))
-        self.db.query("INSERT INTO pyramid_outbox (stream, value) SELECT 'orders', 'backlog' FROM generate_series(1, 20000)")
-        self.assertIn(rows_read(send), range(1000, 10_000))
-
     def test_repeated_migration_does_not_conflict_with_inserts(self):
         with self.db.connect(autocommit=False) as application:
             application.execute("SELECT pyramid_publish('orders', value => 'tea')")
@@ -552,5 +518,4 @@ class Functions(DatabaseTest):
 
     def test_higher_isolation_level_is_refused(self):
         self.db.query("ALTER ROLE app SET default_transaction_isolation = 'repeatable read'")
-        self.assertRaisesRegex(psycopg.errors.InvalidTransactionState, "read committed",
-                               self.db.query, "SELECT pyramid_outbox_next_batch('orders', 'orders outbox', '')")
+        self.assertRaisesRegex(psycopg.errors.InvalidTransactionState, "read committed", self.db.query, "SELECT pyramid_outbox_expire('orders', '')")

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import re
 import shutil
 import signal
 import socket
@@ -10,12 +11,14 @@ from urllib.parse import quote
 import psycopg
 
 from fixtures import HOST, PORTS, SERVER_USER, PgBouncer, PostgreSQLDatabase, StreamingStandby, code_blocks, program, run
-from outbox import CANNOT_SEND, OutboxTest
+from harness import ROOT
+from outbox import CANNOT_SEND, OUTBOX_TABLES, OutboxTest
 
 NEW_KEY = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
 CA_ADVICE = "put the database's CA into the key ca.crt"
 PASSWORD = "Sesame@/?&%:é1"
 CONNECTED = "connected to the outbox's database"
+SOURCES = list((ROOT / "sidecar/outbox/src").rglob("*.rs"))
 
 
 class ConnectionTest(OutboxTest):
@@ -206,6 +209,10 @@ class Logins(ConnectionTest):
         db.run_script(f'SET search_path = "My Events";\n{grants.replace("TO app", "TO limited")}')
         self.wait_for_records(1)
         pusher.wait_idle()
+        # The same grants cover publishing, also the first row after a reset.
+        db.run_script(f'SET search_path = "My Events"; TRUNCATE {OUTBOX_TABLES} RESTART IDENTITY')
+        PostgreSQLDatabase(self.server, "billing", role="limited").query("""SELECT "My Events".pyramid_publish('orders', 'ann', 'milk')""")
+        self.wait_for_records(2)
 
     def test_url_of_prisma_chooses_the_schema_behind_a_pooler(self):
         self.db.run_script(f'CREATE SCHEMA "Events"; SET search_path = "Events";\n{self.pyramid("sql", "postgresql")}')
@@ -215,6 +222,73 @@ class Logins(ConnectionTest):
         self.start_with_secret(self.uri("?sslmode=disable&schema=Events&pgbouncer=true&connection_limit=1", hosts=f"{HOST}:{pooler.port}"))
         self.wait_for_records(1)
         self.assert_stream("tea")
+
+
+class Strangers(OutboxTest):
+    """`stranger` has no grant, but every role can create objects in `public`, as before PostgreSQL 15."""
+
+    def setUp(self):
+        super().setUp()
+        self.server.admin.query("CREATE ROLE stranger LOGIN")
+        self.admin, self.stranger = self.open_to_all("shop")
+
+    def open_to_all(self, name):
+        admin, stranger = (PostgreSQLDatabase(self.server, name, role=it) for it in ["postgres", "stranger"])
+        admin.query("GRANT ALL ON SCHEMA public TO PUBLIC")
+        return admin, stranger
+
+    def test_overloads_are_never_called(self):
+        # Each function or operator that the outbox mentions gets overloads for the types that it passes around.
+        words = set(re.findall(r"\b([a-z_0-9]+)\(", self.pyramid("sql", "postgresql") + "".join(it.read_text() for it in SOURCES)))
+        built_in = [name for (name,) in self.db.query("SELECT DISTINCT proname FROM pg_proc WHERE proname = ANY (%s) AND pronamespace = 11", [list(words)])]
+        types = ["name", "text", "text[]", "uuid", "uuid[]", "name[]", "oid", "bigint", "integer", "regclass", "double precision"]
+        trap = "RETURNS boolean LANGUAGE plpgsql AS 'BEGIN RAISE LOG ''the trap has closed''; RETURN true; END'"
+        statements = [f'CREATE FUNCTION "{name}"({it}) {trap}' for name in built_in for it in types]
+        for left, right in itertools.product(types, repeat=2):
+            statements.append(f"CREATE FUNCTION trap({left}, {right}) {trap}")
+            statements += [f"CREATE OPERATOR {it} (LEFTARG = {left}, RIGHTARG = {right}, FUNCTION = trap)" for it in ["=", "||", "+", "*", ">"]]
+        self.send("tea")
+        self.publish("milk")
+        backup = self.db.dump()
+        self.send("lost")
+        self.db.run_script(backup)
+        self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
+        self.stranger.run_script(";".join(statements))
+
+        pusher = self.start_pusher()
+        self.db.query("SELECT pyramid_publish('orders'::text, 'ann'::text, 'rice'::text, '{\"a\":\"b\"}'::jsonb)")
+        self.wait_for_records(4)
+        self.archive()
+        self.until("the rows have expired", lambda: not self.db.query("SELECT 1 FROM pyramid_outbox"))
+        pusher.wait_idle()
+        self.assertNotIn("LOG:  the trap has closed", (self.directory / "log").read_text())
+
+    def test_outbox_of_a_stranger_is_ignored(self):
+        db = self.server.create_database("private")
+        admin, stranger = self.open_to_all("private")
+        stranger.migrate()
+        stranger.run_script(f"GRANT ALL ON {OUTBOX_TABLES}, pyramid_outbox_id_seq TO PUBLIC; SELECT pyramid_publish('orders', value => 'forged')")
+        # A superuser has the privileges of every role, which must not count as trust.
+        pushers = [self.start_pusher(db=it) for it in [db, admin]]
+        for pusher in pushers:
+            self.assertIn("belongs to the role stranger, which could run code as the pusher", pusher.wait_error("NOT_INSTALLED"))
+        db.run_script(f"CREATE SCHEMA own; SET search_path = own; {self.pyramid('sql', 'postgresql')} SELECT pyramid_publish('orders', value => 'tea')")
+        for pusher in pushers:
+            pusher.wait_idle()
+        self.assert_stream("tea")
+
+    def test_migration_refuses_a_planted_function(self):
+        self.server.create_database("planted")
+        admin, stranger = self.open_to_all("planted")
+        stranger.query("CREATE FUNCTION pyramid_outbox_check_indexes() RETURNS void LANGUAGE sql AS ''")
+        self.assertRaisesRegex(RuntimeError, "pyramid_outbox_check_indexes belongs to the role stranger", admin.migrate)
+
+    def test_stranger_can_take_no_lock_of_the_outbox(self):
+        self.send("tea")
+        with self.stranger.connect() as connection:
+            for call in ["lock('orders')", "claim('{orders}', 'me', NULL)", "detach()", "allow('orders', 1)", "draw_identity()"]:
+                self.assertRaises(psycopg.errors.InsufficientPrivilege, connection.execute, f"SELECT pyramid_outbox_{call}")
+        self.assertEqual(self.db.query("SELECT proname FROM pg_proc WHERE proname ~ '^pyramid_(outbox|publish)' AND (prosrc ~ 'advisory' OR prosecdef)"), [])
 
 
 class Servers(ConnectionTest):

@@ -5,15 +5,17 @@ import re
 import shutil
 import signal
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import UTC, datetime
 
 import psycopg
 from psycopg.types.json import Json
 
 from fixtures import HOST, PostgreSQLDatabase, StreamingStandby, program, run
 from harness import ROOT
-from outbox import LOST_TRANSACTION, TO_CONSUMER, PooledTest, headers_of
+from outbox import TO_CONSUMER, PooledTest, headers_of
 
 
 class Promotions(PooledTest):
@@ -46,7 +48,10 @@ class Promotions(PooledTest):
         self.publish("tea", "rice")
         self.wait_sent()
         self.assert_stream("tea", "milk", "lost", "tea", "rice")
-        self.assertEqual([it["mark"] for it in pusher.events(LOST_TRANSACTION)], lost)
+        self.assertEqual(self.db.query("SELECT mark::text, record_offset FROM pyramid_outbox_lost"), [(*lost, 2)])
+        self.until("the metrics show the loss", lambda: pusher.metrics().get("lost_transactions") == 1)
+        self.follow_guide("DELETE FROM pyramid_outbox_lost")
+        self.until("the loss is dealt with", lambda: pusher.metrics().get("lost_transactions") == 0)
 
         # The pusher sleeps through this recovery, and no new row prompts it afterwards.
         self.archive()
@@ -142,6 +147,57 @@ class Restores(PooledTest):
         self.wait_sent()
         self.assert_stream("tea", "milk", "lost", "rice")
 
+    def test_old_backup_catches_up_in_few_calls(self):
+        self.send("first")
+        name, records = self.cursor(), []
+        # Appending these batches directly is much faster than sending them.
+        for number in range(2, 3002):
+            base, name = name, f"{number}:{name.split(':')[1][:24]}{number:012}"
+            headers = {"outbox-mark": str(uuid.uuid4()), "outbox-batch": f"{name} {base} 1 {self.cursor_name()}"}
+            records.append({"value": "lost", "headers": [{"name": it, "value": value} for it, value in headers.items()]})
+        self.import_records("orders", records)
+        self.pyramid("stream", "cursor", "set", "orders", self.cursor_name(), name, "--yes")
+        self.publish("new")
+        self.server.admin.query("ALTER ROLE app SET track_functions = 'pl'")
+        started = self.db.value("SELECT now()")
+        pushers = [self.start_pusher(url=f"{self.db.url}?sslmode=disable") for _ in range(3)]
+        self.wait_sent()
+        self.assertEqual(self.values_from(3001), ["new"])
+        self.assertEqual(self.lost_marks(), [headers_of(it)["outbox-mark"] for it in records])
+        self.until("the progress is logged", lambda: any(it.events("the database is catching up with the stream") for it in pushers))
+        for pusher in pushers:
+            pusher.kill()
+        self.until("the sessions have ended", lambda: not self.db.query("SELECT 1 FROM pg_stat_activity WHERE application_name = 'pyramid-outbox' AND backend_start > %s", [started]))
+        # One Pod needs six calls. The others can each make a few before they see its claim.
+        self.assertIn(self.db.value("SELECT pg_stat_get_function_calls('pyramid_outbox_store_batches'::regproc)"), range(6, 19))
+
+    def test_abandoned_records_are_divided_and_never_repeated(self):
+        self.send("archived")
+        self.archive()
+        self.publish("resent")
+        backup = self.db.dump()
+        self.send("nowhere else")
+        self.pyramid("stream", "append", "orders", "of another producer")
+        self.archive()
+        [until] = [it["time_ms"] for it in self.records("orders") if it["value"] == "resent"]
+        self.recover_writer(f"--until={datetime.fromtimestamp((until - 1) / 1000, UTC).isoformat(timespec='milliseconds')}")
+        self.db.run_script(backup)
+        self.send()
+
+        self.assertIn("#check-the-records-of-an-outbox", self.run_command("pyramid", "verify").stdout)
+        (self.directory / "lost.jsonl").write_text(self.pyramid("export", "orders", "--epoch=0", "--from=1"))
+        imported = self.run_command("pyramid", "stream", "append", "orders", "--import", "--producer=salvage", "--file=lost.jsonl")
+        self.assertIn("left out 2 records of an outbox", imported.stderr)
+        self.assert_stream("archived", "resent", "of another producer")
+
+        page = (ROOT / "docs/guides/restore-records.md").read_text()
+        [script] = [it for it in re.findall(r"(?s)```sh\n(.*?)```", page) if "nowhere-else" in it]
+        result = self.run_command("bash", "-eo", "pipefail", "-c", script.replace("--from 100", "--from 1"), env=self.db.environment())
+        self.assertEqual(result.returncode, 0, result)
+        for name in ["resent", "nowhere else"]:
+            lines = (self.directory / f"{name.replace(' ', '-')}.jsonl").read_text().splitlines()
+            self.assertEqual([json.loads(it)["value"] for it in lines], [name])
+
     def test_half_loaded_dump_is_left_alone_without_a_pause(self):
         self.send("tea")
         self.publish("milk")
@@ -161,19 +217,17 @@ class Restores(PooledTest):
         self.assert_stream("tea", "milk", "rice")
 
     def test_missing_outbox_needs_only_the_migration(self):
-        schema = run(program("pg_dump"), "--schema-only", self.db.url)
-        for name, script, message in [("empty", "", "is not installed"), ("copy", schema, "is incomplete")]:
-            self.db = self.server.create_database(name)
-            self.db.run_script(script)
-            with self.stopped("NOT_INSTALLED", message):
-                self.follow_guide("pyramid sql postgresql")
+        self.db = self.server.create_database("empty")
+        with self.stopped("NOT_INSTALLED", "is not installed"):
+            self.follow_guide("pyramid sql postgresql")
         self.send("tea")
         self.assert_stream("tea")
 
     def test_same_number_and_last_row_do_not_identify_a_batch(self):
         def insert(row_id, value):
-            self.db.query("INSERT INTO pyramid_outbox (id, stream, value) OVERRIDING SYSTEM VALUE VALUES (%s, 'orders', %s)", [row_id, value])
+            self.db.query("INSERT INTO pyramid_outbox (id, mark, stream, value) VALUES (%s, gen_random_uuid(), 'orders', %s)", [row_id, value])
 
+        self.db.query("SELECT pyramid_outbox_draw_identity(), setval('pyramid_outbox_id_seq', 9)")
         insert(2, b"milk")
         backup = self.db.dump()
         insert(1, b"tea")
@@ -181,7 +235,7 @@ class Restores(PooledTest):
         self.db.run_script(backup)
         insert(1, b"tea")
         # A Pod that read the cursor before the append forms batch 1 again, with equal ids and values.
-        self.db.query("SELECT pyramid_outbox_next_batch('orders', 'orders outbox', '')")
+        self.db.query(f"SELECT {self.next_batch('')}")
         self.send()
         self.assert_stream("tea", "milk", "tea")
 
@@ -282,13 +336,9 @@ class Restores(PooledTest):
         shutil.rmtree(objects)
         lagging_copy.rename(objects)
         self.recover_writer()
-        with self.stopped("ROWS_EXPIRED", "have expired: the cursor is 1:") as pusher:
-            self.pyramid("stream", "rm", "orders", "--yes")
-            self.pyramid("stream", "create", "orders")
-            self.until("the cursor is missing", lambda: "the cursor is missing" in pusher.wait_error("ROWS_EXPIRED"))
-            self.assert_stream()
+        with self.stopped("ROWS_EXPIRED", "have expired: the cursor is 1:"):
             self.set_cursor(has_stream_gone_back=True)
-        self.assert_stream("rice")
+        self.assert_stream("tea", "rice")
 
     def test_restored_stream_gets_the_later_rows(self):
         self.db.query("UPDATE pyramid_outbox_settings SET retention = '0'")
@@ -300,8 +350,9 @@ class Restores(PooledTest):
         self.pyramid("stream", "rm", "orders", "--yes")
         self.publish("milk")
         self.pyramid("stream", "create", "orders")
-        pusher.wait_error("ROWS_EXPIRED")
+        allow = pusher.wait_remedy("DESTINATION_CHANGED", "allow")
         self.pyramid("stream", "append", "orders", "--import", "--producer=restore", input=export)
+        self.db.query(allow)
         self.wait_sent()
         self.assert_stream("tea", "milk")
 
@@ -319,7 +370,7 @@ class Restores(PooledTest):
         for value in ["tea", "milk"]:
             self.send(value)
             sent.append(value)
-            self.pyramid("stream", "cursor", "rm", "orders", "outbox", "--yes")
+            self.pyramid("stream", "cursor", "rm", "orders", self.cursor_name(), "--yes")
             with self.stopped("CURSOR_UNKNOWN", "the cursor is missing"):
                 self.set_cursor_from_last_record()
             self.assert_stream(*sent)
@@ -346,7 +397,7 @@ class Restores(PooledTest):
         self.follow_guide("customer-4711', 'UTF8')")
         self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
         # A pusher that is still connected to a replaced Writer calls this, but cannot move the cursor.
-        self.db.query("SELECT pyramid_outbox_next_batch('orders', 'orders outbox', %s)", [stale_cursor])
+        self.db.query(f"SELECT {self.next_batch(stale_cursor)}")
         self.send("milk")
         self.assertEqual(self.values_from(2), ["tea", "milk"])
 

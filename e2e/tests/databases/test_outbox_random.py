@@ -12,11 +12,11 @@ import re
 import socket
 import struct
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 
 from fixtures import HOST, PORTS, PgBouncer, PostgreSQLDatabase
-from outbox import OutboxTest
+from outbox import BELOW_BOUND, OutboxTest
 
 SEEDS = 40
 PUSHERS = 3
@@ -54,6 +54,7 @@ class Backend:
     """A database behind PgBouncer: `sql` is for the test, and `call` for the requests of pushers."""
 
     def __init__(self, test, pooler, db):
+        self.db = db
         self.sql = test.enterContext(db.connect())
         self.socket = test.enterContext(socket.create_connection((HOST, pooler.port)))
         self.reader = self.socket.makefile("rb")
@@ -96,9 +97,12 @@ class Proxy:
 
 
 class Simulation:
-    """A failover replaces the tables of the other database with an earlier state. The old primary stays reachable."""
+    """A failover replaces the tables of the other database with an earlier state. The old primary stays reachable.
 
-    TABLES = ["pyramid_outbox_settings", "pyramid_outbox_batches", "pyramid_outbox"]
+    Transactions commit late, and with every second seed, a snapshot from the start keeps all deleted rows.
+    """
+
+    TABLES = ["pyramid_outbox", *(f"pyramid_outbox_{it}" for it in ["queue", "batches", "streams", "lost", "settings"])]
     CALLS_PER_ROUND = 4
 
     def __init__(self, test, seed):
@@ -113,6 +117,11 @@ class Simulation:
         self.in_flight = {}
         self.is_calm = False
         self.snapshots = []
+        # The transaction that has published, but not committed, by key.
+        self.open_transactions = {}
+        self.primary.sql.execute("SELECT pyramid_outbox_draw_identity()")
+        for it in self.databases * (seed % 2):
+            test.enterContext(it.db.connect()).execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT 1")
         self.replicate()
         self.fail_over()
         test.archive()
@@ -125,7 +134,7 @@ class Simulation:
 
     def step(self):
         weights = {self.insert: 6, self.run_round: 10, self.replicate: 3, self.fail_over: 2,
-                   self.test.archive: 2, self.test.recover_writer: 1, self.append_other: 1}
+                   self.test.archive: 2, self.test.recover_writer: 1, self.append_other: 1, self.allow: 2}
         self.random.choices(list(weights), weights.values())[0]()
 
     def happens(self, probability):
@@ -165,27 +174,46 @@ class Simulation:
             with suppress(OSError, ValueError):
                 while True:
                     self.serve_call()
+                    self.allow()
 
         self.is_calm = True
         threading.Thread(target=serve, daemon=True).start()
 
     def insert(self):
-        # Ids are committed out of order and used again, but they ascend within a key.
+        """Publishes a row after the key's previous row has committed. Its id is drawn at once, but may commit late."""
         key = self.random.choice("abc")
-        self.primary.sql.execute("""
-            INSERT INTO pyramid_outbox (id, stream, key, value) OVERRIDING SYSTEM VALUE
-            SELECT count(*) * 3 + %(id)s, 'orders', %(key)s, %(value)s FROM pyramid_outbox WHERE key = %(key)s""",
-            {"id": ord(key), "key": key.encode(), "value": f"{key}{next(self.values):04}".encode()})
+        self.commit(key)
+        connection = self.open_transactions[key] = self.primary.db.connect(autocommit=False)
+        connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        connection.execute("SELECT pyramid_publish('orders', %s::text, %s::text)", [key, f"{key}{next(self.values):04}"])
+        if self.random.random() < 0.7:
+            self.commit(key)
+
+    def commit(self, *keys):
+        for key in keys:
+            with self.open_transactions.pop(key, nullcontext()):
+                pass
 
     def replicate(self):
-        self.snapshots.append({it: self.primary.sql.execute(f"SELECT json_agg(t)::text FROM {it} t").fetchone() for it in self.TABLES})
+        tables = {it: self.primary.sql.execute(f"SELECT json_agg(t)::text FROM {it} t").fetchone() for it in self.TABLES}
+        self.snapshots.append((tables, self.primary.sql.execute("SELECT last_value FROM pyramid_outbox_id_seq").fetchone()))
 
     def fail_over(self):
+        self.commit(*"abc")
         del self.snapshots[max(1, len(self.snapshots) - self.random.randrange(4)):]
         self.databases.reverse()
-        for table, rows in self.snapshots[-1].items():
-            self.primary.sql.execute(f"DELETE FROM {table}")
-            self.primary.sql.execute(f"INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT * FROM json_populate_recordset(NULL::{table}, %s)", rows)
+        tables, last_id = self.snapshots[-1]
+        with self.primary.sql.transaction():
+            for table, rows in tables.items():
+                self.primary.sql.execute(f"DELETE FROM {table}")
+                self.primary.sql.execute(f"INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, %s)", rows)
+            # A promoted server is another run of a server, and uses the lost ids again.
+            self.primary.sql.execute("UPDATE pyramid_outbox_streams SET server = NULL")
+            self.primary.sql.execute("SELECT setval('pyramid_outbox_id_seq', %s)", last_id)
+
+    def allow(self):
+        """Follows the remedy for a second database, as which the old primary shows up."""
+        self.primary.sql.execute("SELECT pyramid_outbox_allow(stream, stream_id) FROM pyramid_outbox_streams WHERE other_server IS NOT NULL")
 
     def append_other(self):
         """Appends the record of another producer, which may have copied the headers of an earlier one."""
@@ -203,6 +231,7 @@ class RandomFailovers(OutboxTest):
         simulation = Simulation(self, seed)
         for _ in range(60):
             simulation.step()
+        simulation.commit(*"abc")
         before = simulation.appended()
         in_flight = set().union(*simulation.in_flight.values())
         primary = simulation.primary.sql
@@ -217,6 +246,7 @@ class RandomFailovers(OutboxTest):
         self.assertCountEqual(appended, {*before, *rows, *in_flight.intersection(appended)})
         surviving = [it for it in appended if it in rows]
         self.assertEqual(sorted(surviving, key=lambda value: value[0]), rows)
+        self.assertEqual([it for pusher in self.pushers for it in pusher.events(BELOW_BOUND)], [])
 
 
 # Each seed is a test of its own, because it mostly waits for recoveries.

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from fixtures import HOST, code_blocks, positions_of
 from harness import RECIPES, ticket
-from outbox import DatabaseTest, OutboxTest
+from outbox import OUTBOX_TABLES, DatabaseTest, OutboxTest
 
 COMMAND, REMOVE_OLD_SQL = map(textwrap.dedent, code_blocks("docs/guides/upgrade.md", "Upgrade the SQL"))
 # The handler's transaction also publishes, so it holds locks on both tables.
@@ -20,12 +20,16 @@ ADD_COLUMNS = """IF installed_revision < 2 THEN
 END IF;
 """
 # What identifies an installation without a revision, and what its removal depends on.
-WITHOUT_A_REVISION = """
+WITHOUT_A_REVISION = f"""
 DROP FUNCTION pyramid_revision, pyramid_begin, pyramid_finish(), pyramid_finish(bigint), pyramid_test_ticket,
     pyramid_end_shared_session, pyramid_limit_transaction, pyramid_store_positions;
 CREATE FUNCTION pyramid_begin(timeout_ms bigint) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION pyramid_advance(cursor text, base text, positions jsonb) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION pyramid_finish() RETURNS void LANGUAGE sql AS '';
+DROP TABLE {OUTBOX_TABLES} CASCADE;
+CREATE TABLE pyramid_outbox (batch bigint);
+CREATE TABLE pyramid_outbox_batches (archived_at timestamptz);
+CREATE TABLE pyramid_outbox_settings ();
 """
 
 
@@ -38,7 +42,7 @@ def revision_2(sql, changes_tables=True):
     }
     if changes_tables:
         first_table = "PERFORM pyramid_create_table('pyramid_positions', $table$(\n"
-        second_table = "PERFORM pyramid_create_table('pyramid_outbox', $table$(\n"
+        second_table = "PERFORM @schema@.pyramid_create_table('pyramid_outbox', $table$(\n"
         changes |= {first_table: f"{ADD_COLUMNS}{first_table}changed_at timestamptz,", second_table: f"{second_table}note text,"}
     for old, new in changes.items():
         assert old in sql, old
@@ -92,7 +96,7 @@ class Revisions(DatabaseTest):
         self.assertRaisesRegex(RuntimeError, "was dropped", self.db.migrate)
         self.db.query("DROP FUNCTION pyramid_begin")
         self.assertRaisesRegex(RuntimeError, "Apply revision 2 or later", self.db.migrate)
-        self.db.query("DROP TABLE pyramid_outbox, pyramid_outbox_batches, pyramid_outbox_settings CASCADE")
+        self.db.query(f"DROP TABLE {OUTBOX_TABLES} CASCADE")
         self.db.migrate()
         self.assertEqual(definitions(self.db), definitions(self.create_database("fresh")))
 
@@ -209,7 +213,7 @@ class Upgrades(OutboxTest):
         place_orders()
         self.assertRaisesRegex(RuntimeError, "has a revision", self.db.run_script, REMOVE_OLD_SQL)
         with self.db.connect(autocommit=False) as connection:
-            connection.execute(WITHOUT_A_REVISION)
+            connection.execute(f"{WITHOUT_A_REVISION} INSERT INTO pyramid_outbox DEFAULT VALUES")
             self.assertRaisesRegex(Exception, "rows that are not archived", connection.execute, REMOVE_OLD_SQL)
             connection.rollback()
         pod = self.start_pod("pod", "1,1")
@@ -220,7 +224,6 @@ class Upgrades(OutboxTest):
         self.db.run_script(WITHOUT_A_REVISION)
         self.assertRaisesRegex(RuntimeError, "Replace SQL without a revision", self.db.migrate)
         self.db.run_script(REMOVE_OLD_SQL)
-        self.pyramid("stream", "cursor", "rm", "orders", "outbox", "--yes")
         self.db.migrate()
         place_orders()
         self.start_pod("pod", "1,1")

@@ -275,6 +275,16 @@ spec:
           annotations:
             summary: Records that an application has committed are not reaching their stream.
             runbook_url: {{ $runbooks }}#pyramidoutboxstuck
+        - alert: PyramidOutboxLostTransactions
+          # The database keeps the list, so the alert returns after a rollout or an outage.
+          expr: max by (namespace, stream) (pyramid_pusher_outbox_lost_transactions) > 0
+          for: 1m
+          keep_firing_for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: A stream has records whose transactions the publishing database has lost.
+            runbook_url: {{ $runbooks }}#pyramidoutboxlosttransactions
         - alert: PyramidCertificateExpiring
           # Every certificate is normally renewed before its last quarter.
           expr: >-

@@ -7,7 +7,6 @@
 //! outbox-batch: NAME BASE RECORD_COUNT CURSOR
 //! ```
 
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::mem::take;
 
@@ -36,6 +35,8 @@ pub(crate) struct PendingBatch {
     pub(crate) bytes: usize,
     /// The mark of one of its rows. A row that is too large is the only one.
     pub(crate) first_mark: String,
+    /// Whether the sender should ask for the next batch without waiting for a poll.
+    pub(crate) has_more: bool,
 }
 
 /// A row of the outbox.
@@ -50,7 +51,15 @@ pub(crate) struct Row {
 pub(crate) struct SentBatch {
     pub(crate) name: String,
     pub(crate) base: String,
-    pub(crate) marks: BTreeSet<String>,
+    /// The marks in the order of their records.
+    pub(crate) marks: Vec<String>,
+    pub(crate) first_offset: u64,
+}
+
+/// Returns whether an outbox has sent the record with these headers.
+#[must_use]
+pub fn is_own_record(headers: &[Header]) -> bool {
+    headers.iter().any(|it| it.name == BATCH_HEADER)
 }
 
 /// Returns the position of a batch in its chain, or `None` if `name` is not that of a batch.
@@ -116,7 +125,7 @@ pub(crate) struct Decoder {
     cursor_name: String,
     /// The header of the last record, and the marks of the adjacent records that share it.
     description: String,
-    marks: BTreeSet<String>,
+    marks: Vec<String>,
 }
 
 impl Decoder {
@@ -124,14 +133,14 @@ impl Decoder {
         Self {
             cursor_name: cursor_name.to_owned(),
             description: String::new(),
-            marks: BTreeSet::new(),
+            marks: Vec::new(),
         }
     }
 
-    /// Returns the batch that `record` completes.
+    /// Returns the batch that the record at `offset` completes.
     ///
     /// An erased record has no mark. Its batch is never complete, or its row would be sent again.
-    pub(crate) fn push(&mut self, record: &Record) -> Option<SentBatch> {
+    pub(crate) fn push(&mut self, offset: u64, record: &Record) -> Option<SentBatch> {
         let description = last_header(record, BATCH_HEADER).unwrap_or_default();
         let Some((name, base, record_count)) = self.parse(description) else {
             self.marks.clear();
@@ -142,11 +151,14 @@ impl Decoder {
             self.marks.clear();
         }
         let mark = last_header(record, MARK_HEADER).filter(|it| is_uuid(it))?;
-        self.marks.insert(mark.to_owned());
+        if !self.marks.iter().any(|it| it == mark) {
+            self.marks.push(mark.to_owned());
+        }
         (self.marks.len() == record_count).then(|| SentBatch {
             name: name.to_owned(),
             base: base.to_owned(),
             marks: take(&mut self.marks),
+            first_offset: (offset + 1).saturating_sub(record_count as u64),
         })
     }
 
@@ -199,6 +211,7 @@ pub(crate) mod tests {
             row_count: 1,
             bytes: 0,
             first_mark: uuid(0),
+            has_more: false,
         }
     }
 
@@ -263,7 +276,10 @@ pub(crate) mod tests {
         };
         let decode = |records: &[Record]| -> Vec<SentBatch> {
             let mut decoder = Decoder::new("outbox");
-            records.iter().filter_map(|it| decoder.push(it)).collect()
+            let numbered = (40..).zip(records);
+            numbered
+                .filter_map(|(offset, it)| decoder.push(offset, it))
+                .collect()
         };
         let batch = pending(7);
         let records = encode(&batch, "outbox");
@@ -271,6 +287,7 @@ pub(crate) mod tests {
             name: batch.name.clone(),
             base: batch.base.clone(),
             marks: [uuid(1), uuid(2)].into(),
+            first_offset: 40,
         };
         assert_eq!(decode(&records), [expected]);
 

@@ -135,6 +135,11 @@ impl Connection {
         self.finish_call(session, result).await
     }
 
+    /// Closes the connection. The next call opens another.
+    pub fn close(&mut self) {
+        self.session = None;
+    }
+
     async fn take_session(&mut self) -> Result<Session, Error> {
         // A server may close an idle connection, which is not worth an error.
         let session = self.session.take().filter(|it| !it.client.is_closed());

@@ -1,7 +1,11 @@
-//! [`Database`]: the calls of the functions in `outbox.sql`, over one connection for all streams.
+//! [`Database`]: the calls of the functions in `sql/send.sql`, over one connection for all streams.
 //!
 //! Each call is one round trip and one transaction, and leaves no state in a pooler's session. A call
 //! that takes a lock is also a single message, so a node that goes silent cannot have sent half of it.
+//!
+//! Each argument has the exact type of its parameter, so no overload of another role is a better match.
+
+mod schema;
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -9,41 +13,47 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::{Header, Record};
 use pyramid_runtime::text::error_chain;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use crate::batch::{PendingBatch, Row, SentBatch};
+use crate::budget::{TimeBudget, Work};
 use crate::connection::{self, Connection};
+use crate::duty::{Role, TableState};
 use crate::round::Successor;
 use crate::status::{Backlog, NOT_INSTALLED, Problem};
 
 /// The time after which the schema is looked up again, because a migration may have added a closer one.
 const SCHEMA_TTL: Duration = Duration::from_secs(60);
 
-/// Finds the installations, the one on the `search_path` first. Outside of that path, the function
-/// of a stranger is ignored, because it would run with this role's privileges.
-const FIND_SCHEMAS: &str = "\
-    SELECT quote_ident(nspname) AS schema, pg_function_is_visible(p.oid) AS is_visible \
-    FROM pg_catalog.pg_proc p \
-    JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace \
-    JOIN pg_catalog.pg_roles r ON r.oid = proowner \
-    JOIN pg_catalog.pg_database ON datname = current_database() \
-    WHERE proname = 'pyramid_outbox_poll' \
-    AND (pg_function_is_visible(p.oid) OR pg_has_role(proowner, 'USAGE') OR rolsuper OR proowner = datdba) \
-    ORDER BY 2 DESC, 1 LIMIT 10";
-
 /// Starts each message. The timeout ends a transaction whose client no longer takes its result.
 const PREAMBLE: &str =
     "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL tcp_user_timeout = '10s';";
 
+/// The seconds since the server has received the message. Unlike the pusher's own clock, this leaves
+/// out the network and the wait for the commit, which do not load the database.
+const ELAPSED: &str = "(SELECT pg_catalog.date_part('epoch'::pg_catalog.text, \
+    pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) pg_catalog.statement_timestamp())) AS elapsed";
+
+/// Returns a row while a session waits to drop this database, or to use it as a template.
+const FIND_DROP: &str = "\
+    SET LOCAL search_path = pg_catalog, pg_temp; \
+    SELECT FROM pg_locks JOIN pg_database d ON classid = d.tableoid AND objid = d.oid \
+    WHERE datname = current_database() AND mode IN ('AccessExclusiveLock', 'ShareLock')";
+
 const INSTALL: &str =
     "apply the output of `pyramid sql postgresql`, unless a dump is still being loaded";
 
+const DESTINATION_CHANGED: &str = "DESTINATION_CHANGED";
+const SECOND_DATABASE: &str = "SECOND_DATABASE";
+/// The SQLSTATE of `pyramid_outbox_refuse_identity`.
+const IDENTITY_MISSING_CODE: &str = "PY001";
+
 pub(crate) struct Database {
-    session: Mutex<Session>,
+    session: tokio::sync::Mutex<Session>,
+    budget: parking_lot::Mutex<TimeBudget>,
 }
 
 struct Session {
@@ -57,19 +67,10 @@ struct Session {
 pub(crate) struct Chain<'a> {
     /// The name as it is spelled in the table.
     pub(crate) stream: &'a str,
-    /// The name that the Writer uses.
-    pub(crate) qualified_stream: &'a str,
-    pub(crate) cursor_name: &'a str,
-}
-
-/// What a poll has found for one stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TableState {
-    pub(crate) cursor_name: String,
-    pub(crate) last_batch: Option<String>,
-    pub(crate) has_waiting_rows: bool,
-    /// Whether a batch is not known to be archived, or has passed its retention.
-    pub(crate) needs_expiry: bool,
+    /// The identity of the database, as the last poll has found it.
+    pub(crate) database_id: &'a str,
+    pub(crate) stream_id: u64,
+    pub(crate) epoch: u64,
 }
 
 /// The result of a poll.
@@ -77,6 +78,8 @@ pub(crate) struct TableState {
 pub(crate) struct Poll {
     /// The revision of Pyramid's SQL that is installed.
     pub(crate) revision: u32,
+    /// The identity of the database, which only an empty outbox lacks.
+    pub(crate) database_id: Option<String>,
     pub(crate) streams: Vec<PolledStream>,
 }
 
@@ -84,20 +87,56 @@ pub(crate) struct Poll {
 #[derive(Debug)]
 pub(crate) struct PolledStream {
     pub(crate) stream: String,
+    /// The pusher that the database names for the stream.
+    pub(crate) sender: Option<String>,
     pub(crate) table: TableState,
     pub(crate) backlog: Option<Backlog>,
+    pub(crate) warning: Option<Problem>,
+}
+
+/// The result of storing batches.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stored {
+    /// How many of the batches the chain has now.
+    pub(crate) known_count: usize,
+    /// How many of their records have no row.
+    pub(crate) lost_count: u64,
+}
+
+/// The rows that a call has returned.
+struct Reply {
+    rows: Vec<SimpleQueryRow>,
+    schema: String,
+    /// The time that the call has taken in the database.
+    time: Duration,
+}
+
+impl Reply {
+    fn first(&self) -> Result<&SimpleQueryRow, Problem> {
+        self.rows.first().ok_or_else(|| unexpected("elapsed"))
+    }
 }
 
 impl Database {
     pub(crate) fn new(connection: Connection) -> Self {
         let schema = None;
         Self {
-            session: Mutex::new(Session { connection, schema }),
+            session: Session { connection, schema }.into(),
+            budget: TimeBudget::new(Instant::now()).into(),
         }
     }
 
+    pub(crate) fn set_role(&self, role: Role) {
+        self.budget.lock().set_role(role, Instant::now());
+    }
+
+    /// Returns how long the next poll or round must wait.
+    pub(crate) fn budget_delay(&self) -> Duration {
+        self.budget.lock().delay(Instant::now())
+    }
+
     /// Returns the state of `streams`, in their order. Each has the last known value of its cursor.
-    /// With `with_backlog`, other streams that have waiting rows follow.
+    /// With `with_backlog`, other streams that have something to report follow.
     pub(crate) async fn poll(
         &self,
         streams: &[(&str, Option<String>)],
@@ -105,18 +144,43 @@ impl Database {
     ) -> Result<Poll, Problem> {
         let names = array(streams.iter().map(|(name, _)| Some(*name)));
         let cursors = array(streams.iter().map(|(_, cursor)| cursor.as_deref()));
-        let mut session = self.session.lock().await;
-        let schema = session.schema().await?;
-        let statement = format!(
-            "SELECT {schema}.pyramid_revision() AS revision, * \
-             FROM {schema}.pyramid_outbox_poll({names}, {cursors}, {with_backlog})"
-        );
-        let rows = session.query(&statement).await?;
-        let first = rows.first().ok_or_else(|| unexpected("revision"))?;
+        let arguments = format!("{names}, {cursors}, {with_backlog}");
+        let reply = self.call("poll", &arguments).await?;
+        let kind = if with_backlog { "backlog" } else { "poll" };
+        self.charge(kind, reply.time, Work::default());
+        let first = reply.first()?;
+        let streams = reply.rows.iter().map(|it| parse_poll(it, &reply.schema));
         Ok(Poll {
             revision: required(first, "revision")?,
-            streams: rows.iter().map(parse_poll).collect::<Result<_, _>>()?,
+            database_id: optional(first, "database_id")?,
+            streams: streams.collect::<Result<_, _>>()?,
         })
+    }
+
+    /// Names the pusher that polls the streams often. With `old`, it only replaces that pusher.
+    pub(crate) async fn claim(
+        &self,
+        streams: &[&str],
+        new: Option<&str>,
+        old: Option<&str>,
+    ) -> Result<(), Problem> {
+        let names = array(streams.iter().copied().map(Some));
+        let arguments = format!("{names}, {}, {}", nullable(new), nullable(old));
+        let reply = self.call("claim", &arguments).await?;
+        self.charge("claim", reply.time, Work::default());
+        Ok(())
+    }
+
+    /// Lets the rows below the bounds wait. Returns the streams that had some, with their number.
+    /// The caller limits the time of these scans.
+    pub(crate) async fn scan(&self, streams: &[&str]) -> Result<Vec<(String, u64)>, Problem> {
+        let names = array(streams.iter().copied().map(Some));
+        let mut found = Vec::new();
+        for row in self.call("scan", &names).await?.rows {
+            found.push((required(&row, "stream_name")?, required(&row, "row_count")?));
+        }
+        found.retain(|(_, count)| *count > 0);
+        Ok(found)
     }
 
     /// Returns what follows `cursor`, and forms a batch if rows are waiting.
@@ -125,40 +189,15 @@ impl Database {
         chain: Chain<'_>,
         cursor: &str,
     ) -> Result<Successor, Problem> {
-        let call = format!(
-            "pyramid_outbox_next_batch({}, {})",
-            chain.arguments(),
-            literal(cursor)
-        );
-        let rows = self.call(&call).await?;
-        let row = rows.first().ok_or_else(|| unexpected("base_name"))?;
-        if let Some(destination) = optional(row, "other_destination")? {
-            return Ok(Successor::OtherDestination(destination));
-        }
-        if let Some(stream) = optional(row, "other_stream")? {
-            return Ok(Successor::OtherStream(stream));
-        }
-        let Some(base) = optional(row, "base_name")? else {
-            let oldest = required(row, "oldest_number")?;
-            return Ok(Successor::UnknownCursor { oldest });
+        let arguments = format!("{}, {}", chain.arguments(), literal(cursor));
+        let reply = self.call("next_batch", &arguments).await?;
+        let successor = parse_successor(reply.first()?, &reply.schema, chain);
+        let work = match &successor {
+            Ok(Successor::Batch(batch)) => batch_work(batch),
+            Ok(_) | Err(_) => Work::default(),
         };
-        if flag(row, "was_sent")? {
-            return Ok(Successor::CursorVanished { first: base });
-        }
-        let Some(name) = optional(row, "batch_name")? else {
-            return Ok(Successor::Nothing);
-        };
-        if flag(row, "is_changed")? {
-            return Ok(Successor::Changed { name, base });
-        }
-        Ok(Successor::Batch(PendingBatch {
-            name,
-            base,
-            row_count: required(row, "row_count")?,
-            // The application may have deleted all rows since they were selected.
-            bytes: optional(row, "bytes")?.unwrap_or_default(),
-            first_mark: optional(row, "first_mark")?.unwrap_or_default(),
-        }))
+        self.charge("next_batch", reply.time, work);
+        successor
     }
 
     /// Returns the rows of a batch, or none if it has been replaced or has grown.
@@ -169,7 +208,7 @@ impl Database {
     ) -> Result<Vec<Row>, Problem> {
         let mut session = self.session.lock().await;
         let schema = session.schema().await?;
-        let sql = format!("SELECT * FROM {schema}.pyramid_outbox_records($1, $2, $3)");
+        let sql = format!("SELECT *, {ELAPSED} FROM {schema}.pyramid_outbox_records($1, $2, $3)");
         let bytes_max = i64::try_from(batch.bytes).unwrap_or(i64::MAX);
         let result = session
             .connection
@@ -183,62 +222,116 @@ impl Database {
             )
             .await;
         let rows = result.map_err(|error| session.fail(&error))?;
-        let rows: Result<_, _> = rows.into_iter().map(|row| parse_row(&row)).collect();
+        let seconds = rows.first().and_then(|it| it.try_get("elapsed").ok());
+        self.charge("records", duration(seconds), batch_work(batch));
+        let rows: Result<_, _> = rows.iter().map(parse_row).collect();
         rows.map_err(|_| unexpected("of a record"))
     }
 
-    /// Stores a batch of the stream if its base is known. Returns the marks that have no row.
+    /// Stores each batch whose base is known. `cursor` was read after this server has not known it.
     pub(crate) async fn store(
         &self,
         chain: Chain<'_>,
-        batch: &SentBatch,
-    ) -> Result<Vec<String>, Problem> {
-        let call = format!(
-            "pyramid_outbox_store_batch({}, {}, {}, {}::uuid[]) AS mark",
-            chain.arguments(),
-            literal(&batch.base),
-            literal(&batch.name),
-            array(batch.marks.iter().map(|it| Some(it.as_str())))
-        );
-        let rows = self.call(&call).await?;
-        rows.iter().map(|row| required(row, "mark")).collect()
+        cursor: &str,
+        batches: &[SentBatch],
+    ) -> Result<Stored, Problem> {
+        // The decoder has checked that no part needs an escape.
+        let object = |it: &SentBatch| {
+            let marks = it.marks.join(",");
+            format!(
+                r#"{{"name":"{}","base":"{}","marks":"{{{marks}}}","first_offset":{}}}"#,
+                it.name, it.base, it.first_offset
+            )
+        };
+        let objects: Vec<_> = batches.iter().map(object).collect();
+        let json = literal(&format!("[{}]", objects.join(",")));
+        let (chain, cursor) = (chain.arguments(), literal(cursor));
+        let arguments = format!("{chain}, {cursor}, {json}::pg_catalog.jsonb");
+        let reply = self.call("store_batches", &arguments).await?;
+        let work = Work {
+            batches: batches.len(),
+            rows: batches.iter().map(|it| it.marks.len()).sum(),
+            bytes: 0,
+        };
+        self.charge("store_batches", reply.time, work);
+        Ok(Stored {
+            known_count: required(reply.first()?, "known_count")?,
+            lost_count: required(reply.first()?, "lost_count")?,
+        })
     }
 
     /// Removes a batch and all later ones, whose rows then wait again.
     pub(crate) async fn discard(&self, stream: &str, batch: &str) -> Result<(), Problem> {
-        let call = format!(
-            "pyramid_outbox_discard({}, {})",
-            literal(stream),
-            literal(batch)
-        );
-        self.call(&call).await.map(drop)
+        let arguments = format!("{}, {}", literal(stream), literal(batch));
+        let reply = self.call("discard", &arguments).await?;
+        self.charge("discard", reply.time, Work::default());
+        Ok(())
     }
 
     /// Notes that a batch is archived, and deletes some old rows. Returns whether more are due.
     pub(crate) async fn expire(&self, stream: &str, archived: &str) -> Result<bool, Problem> {
-        let call = format!(
-            "pyramid_outbox_expire({}, {}) AS has_more",
-            literal(stream),
-            literal(archived)
-        );
-        let rows = self.call(&call).await?;
-        rows.first().map_or(Ok(false), |row| flag(row, "has_more"))
+        let arguments = format!("{}, {}", literal(stream), literal(archived));
+        let reply = self.call("expire", &arguments).await?;
+        let work = Work {
+            rows: required(reply.first()?, "row_count")?,
+            ..Work::default()
+        };
+        self.charge("expire", reply.time, work);
+        flag(reply.first()?, "has_more")
     }
 
-    async fn call(&self, call: &str) -> Result<Vec<SimpleQueryRow>, Problem> {
+    /// Disconnects if that lets a `DROP DATABASE` continue, which waits for five seconds.
+    pub(crate) async fn close_if_dropped(&self) -> Result<(), Problem> {
+        let mut session = self.session.lock().await;
+        let result = session.query(FIND_DROP).await;
+        if !result.map_err(|error| session.fail(&error))?.is_empty() {
+            session.connection.close();
+            session.schema = None;
+        }
+        Ok(())
+    }
+
+    /// Calls `pyramid_outbox_FUNCTION`.
+    async fn call(&self, function: &'static str, arguments: &str) -> Result<Reply, Problem> {
         let mut session = self.session.lock().await;
         let schema = session.schema().await?;
-        session
-            .query(&format!("SELECT * FROM {schema}.{call}"))
-            .await
+        let statement = format!(
+            "SELECT *, (SELECT {schema}.pyramid_revision()) AS revision, {ELAPSED} \
+             FROM {schema}.pyramid_outbox_{function}({arguments})"
+        );
+        let started_at = Instant::now();
+        match session.query(&statement).await {
+            Ok(rows) => {
+                let seconds = rows.first().map(|it| required(it, "elapsed"));
+                let time = duration(seconds.transpose()?);
+                Ok(Reply { rows, schema, time })
+            }
+            Err(error) => {
+                // A statement that ends in a timeout of the server has loaded it all the same.
+                if error.as_db_error().is_some() && !is_lock_timeout(&error) {
+                    self.charge(function, started_at.elapsed(), Work::default());
+                }
+                Err(session.fail(&error))
+            }
+        }
+    }
+
+    fn charge(&self, kind: &'static str, time: Duration, work: Work) {
+        self.budget.lock().charge(kind, time, work, Instant::now());
     }
 }
 
 impl Session {
-    async fn query(&mut self, statement: &str) -> Result<Vec<SimpleQueryRow>, Problem> {
+    async fn query(&mut self, statement: &str) -> Result<Vec<SimpleQueryRow>, connection::Error> {
         let sql = format!("{PREAMBLE} {statement}");
-        let result = self.connection.simple_query(&sql).await;
-        result.map_err(|error| self.fail(&error))
+        let mut result = self.connection.simple_query(&sql).await;
+        // The functions give up a lock early, which ends a deadlock with a TRUNCATE.
+        for _ in 0..2 {
+            if result.as_ref().is_err_and(is_lock_timeout) {
+                result = self.connection.simple_query(&sql).await;
+            }
+        }
+        result
     }
 
     async fn schema(&mut self) -> Result<String, Problem> {
@@ -247,11 +340,10 @@ impl Session {
         {
             return Ok(schema.clone());
         }
-        let mut candidates = Vec::new();
-        for row in self.query(FIND_SCHEMAS).await? {
-            candidates.push((required(&row, "schema")?, flag(&row, "is_visible")?));
-        }
-        let schema = choose_schema(&candidates)?;
+        let result = self.query(schema::FIND).await;
+        let rows = result.map_err(|error| self.fail(&error))?;
+        let candidates: Result<Vec<_>, _> = rows.iter().map(schema::Candidate::parse).collect();
+        let schema = schema::choose(&candidates?)?;
         self.schema = Some((schema.clone(), Instant::now()));
         Ok(schema)
     }
@@ -263,9 +355,13 @@ impl Session {
             SqlState::UNDEFINED_FUNCTION,
             SqlState::UNDEFINED_TABLE,
             SqlState::UNDEFINED_COLUMN,
+            SqlState::UNDEFINED_OBJECT,
             SqlState::INVALID_SCHEMA_NAME,
         ];
         match error.as_db_error() {
+            Some(error) if error.code().code() == IDENTITY_MISSING_CODE => {
+                Problem::new("IDENTITY_MISSING", error.message())
+            }
             Some(error) if *error.code() == SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE => {
                 not_installed(&format!("{}; {INSTALL}", error.message()))
             }
@@ -279,28 +375,98 @@ impl Session {
 }
 
 impl Chain<'_> {
-    /// Returns the arguments for the stream and the destination.
+    /// Returns the arguments for the stream, the identity and the target.
     fn arguments(self) -> String {
-        let destination = format!("{} {}", self.qualified_stream, self.cursor_name);
-        format!("{}, {}", literal(self.stream), literal(&destination))
+        format!(
+            "{}, {}::pg_catalog.uuid, {}::pg_catalog.int8, {}::pg_catalog.numeric",
+            literal(self.stream),
+            literal(self.database_id),
+            self.stream_id,
+            self.epoch
+        )
     }
 }
 
-/// Chooses among the schemas that have an outbox, of which only the first can be on the `search_path`.
-fn choose_schema(candidates: &[(String, bool)]) -> Result<String, Problem> {
-    match candidates {
-        [] => Err(not_installed(&format!(
-            "the outbox is not installed, or belongs to another role and is not on the \
-             search_path; {INSTALL}"
-        ))),
-        [(schema, _)] | [(schema, true), ..] => Ok(schema.clone()),
-        several => {
-            let names: Vec<_> = several.iter().map(|(name, _)| name.as_str()).collect();
-            Err(not_installed(&format!(
-                "several schemas have an outbox: {}; choose one with ALTER ROLE ... SET search_path",
-                names.join(", ")
-            )))
-        }
+fn is_lock_timeout(error: &connection::Error) -> bool {
+    let error = error.as_db_error();
+    error.is_some_and(|it| *it.code() == SqlState::LOCK_NOT_AVAILABLE)
+}
+
+fn duration(seconds: Option<f64>) -> Duration {
+    // The server's clock can go back.
+    Duration::try_from_secs_f64(seconds.unwrap_or_default()).unwrap_or_default()
+}
+
+fn batch_work(batch: &PendingBatch) -> Work {
+    Work {
+        batches: 1,
+        rows: batch.row_count,
+        bytes: batch.bytes,
+    }
+}
+
+/// Returns the statement that lets this database send a stream's rows to the stream with this id.
+fn allow_call(schema: &str, stream: &str, stream_id: u64) -> String {
+    let stream = stream.replace('\'', "''");
+    format!("SELECT {schema}.pyramid_outbox_allow('{stream}', {stream_id})")
+}
+
+fn parse_successor(
+    row: &SimpleQueryRow,
+    schema: &str,
+    chain: Chain<'_>,
+) -> Result<Successor, Problem> {
+    let allow = || allow_call(schema, chain.stream, chain.stream_id);
+    let text = |column| required::<String>(row, column);
+    match text("outcome")?.as_str() {
+        "batch" => Ok(Successor::Batch(PendingBatch {
+            name: text("batch_name")?,
+            base: text("base_name")?,
+            row_count: required(row, "row_count")?,
+            bytes: required(row, "bytes")?,
+            first_mark: text("first_mark")?,
+            has_more: flag(row, "has_more")?,
+        })),
+        "nothing" => Ok(Successor::Nothing),
+        "changed" => Ok(Successor::Changed {
+            name: text("batch_name")?,
+            base: text("base_name")?,
+        }),
+        "unknown_cursor" => Ok(Successor::UnknownCursor {
+            oldest: required(row, "oldest_number")?,
+            last: required(row, "last_number")?,
+        }),
+        "vanished" => Ok(Successor::CursorVanished {
+            first: text("base_name")?,
+        }),
+        "other_identity" => Ok(Successor::OtherIdentity),
+        "other_target" => Err(Problem::new(
+            DESTINATION_CHANGED,
+            format!(
+                "this outbox has sent to another stream, or to another Writer; if this database is \
+                 a copy, run SELECT {schema}.pyramid_outbox_detach(); if it is the original, and \
+                 this stream replaces the old stream, run {}",
+                allow()
+            ),
+        )),
+        "other_stream" => Err(Problem::new(
+            DESTINATION_CHANGED,
+            format!(
+                "the cursor belongs to the stream \"{}\"; if this stream replaces it, rename it in \
+                 pyramid_outbox_batches and then in pyramid_outbox, and otherwise remove the cursor",
+                text("other_stream")?
+            ),
+        )),
+        "older_server" => Err(Problem::new(
+            SECOND_DATABASE,
+            format!(
+                "an older database with the same identity is also sending, so this database has \
+                 stopped; if it is a copy, run SELECT {schema}.pyramid_outbox_detach(); if it is the \
+                 original or the new primary, stop the other database, and run {}",
+                allow()
+            ),
+        )),
+        _ => Err(unexpected("outcome")),
     }
 }
 
@@ -316,14 +482,17 @@ fn unexpected(column: &str) -> Problem {
 
 /// Quotes text in the form that means the same with any `standard_conforming_strings`.
 fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+    let escaped = text.replace('\\', "\\\\").replace('\'', "''");
+    format!("E'{escaped}'::pg_catalog.text")
+}
+
+fn nullable(text: Option<&str>) -> String {
+    text.map_or_else(|| "NULL::pg_catalog.text".to_owned(), literal)
 }
 
 fn array<'a>(items: impl Iterator<Item = Option<&'a str>>) -> String {
-    let items: Vec<_> = items
-        .map(|it| it.map_or_else(|| "NULL".to_owned(), literal))
-        .collect();
-    format!("ARRAY[{}]::text[]", items.join(", "))
+    let items: Vec<_> = items.map(nullable).collect();
+    format!("ARRAY[{}]", items.join(", "))
 }
 
 fn optional<T: FromStr>(row: &SimpleQueryRow, column: &str) -> Result<Option<T>, Problem> {
@@ -341,20 +510,42 @@ fn flag(row: &SimpleQueryRow, column: &str) -> Result<bool, Problem> {
     Ok(optional::<char>(row, column)? == Some('t'))
 }
 
-fn parse_poll(row: &SimpleQueryRow) -> Result<PolledStream, Problem> {
-    let rows: Option<u64> = optional(row, "unsent_rows")?;
-    let oldest_age = optional(row, "oldest_age_ms")?.map(Duration::from_millis);
+fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStream, Problem> {
+    let stream: String = required(row, "stream")?;
+    let backlog = match optional(row, "unsent_rows")? {
+        Some(rows) => Some(Backlog {
+            rows,
+            oldest_age: Duration::from_millis(required(row, "oldest_age_ms")?),
+            lost_transactions: required(row, "lost_rows")?,
+        }),
+        None => None,
+    };
+    let warning = match optional::<String>(row, "other_server")?.as_deref() {
+        Some("newer") => Some(Problem::new(
+            SECOND_DATABASE,
+            format!(
+                "a newer database with the same identity has also sent records, which \
+                 pyramid_outbox_lost lists; this database continues to send; detach the copy, or \
+                 shut this database down if it is an old primary; to end this report, run {}",
+                allow_call(schema, &stream, required(row, "stream_id")?)
+            ),
+        )),
+        Some(_) | None => None,
+    };
     Ok(PolledStream {
-        stream: required(row, "stream")?,
+        stream,
+        sender: optional(row, "sender")?,
         table: TableState {
-            cursor_name: required(row, "cursor_name")?,
+            role: Role::default(),
+            claimed_at: optional(row, "claimed_at")?,
             last_batch: optional(row, "last_batch")?,
+            is_at_start: flag(row, "is_at_start")?,
             has_waiting_rows: flag(row, "has_waiting")?,
+            needs_bound: flag(row, "needs_bound")?,
             needs_expiry: flag(row, "needs_expiry")?,
         },
-        backlog: rows
-            .zip(oldest_age)
-            .map(|(rows, oldest_age)| Backlog { rows, oldest_age }),
+        backlog,
+        warning,
     })
 }
 
@@ -388,19 +579,7 @@ mod tests {
     fn quotes_and_backslashes_cannot_end_a_literal() {
         assert_eq!(
             array([Some(r"a\'b"), None].into_iter()),
-            r"ARRAY[E'a\\''b', NULL]::text[]"
+            r"ARRAY[E'a\\''b'::pg_catalog.text, NULL::pg_catalog.text]"
         );
-    }
-
-    #[test]
-    fn schema_is_on_the_search_path_or_the_only_one() {
-        let choose = |candidates: &[(&str, bool)]| {
-            let owned = candidates.iter().map(|it| (it.0.to_owned(), it.1));
-            choose_schema(&owned.collect::<Vec<_>>()).ok()
-        };
-        assert_eq!(choose(&[]), None);
-        assert_eq!(choose(&[("a", false)]).as_deref(), Some("a"));
-        assert_eq!(choose(&[("b", true), ("a", false)]).as_deref(), Some("b"));
-        assert_eq!(choose(&[("a", false), ("b", false)]), None);
     }
 }

@@ -1,122 +1,452 @@
 //! [`Poller`]: asks the database about all streams in one query, and passes the result to their senders.
+//!
+//! It polls a stream often only if the database names this pusher for it, and always within the budget.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
 use std::time::Duration;
 
-use pyramid_protocol::{SqlRevisions, StreamName};
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use pyramid_protocol::SqlRevisions;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 
-use crate::database::{Database, Poll, PolledStream, TableState};
+use crate::Config;
+use crate::database::{Database, Poll, PolledStream};
+use crate::duty::{Role, TableState};
 use crate::status::{NOT_INSTALLED, Problem, ProblemLog, Status};
 
-/// A row waits for half of this on average. An idle pusher stays below ten queries per second.
-const POLL_INTERVAL: Duration = Duration::from_millis(110);
-/// The interval of the polls that also count the unsent rows.
-const BACKLOG_INTERVAL: Duration = Duration::from_secs(1);
+/// The sender's interval right after a batch. It grows with the time since the batch.
+const BUSY_INTERVAL: Duration = Duration::from_millis(12);
+const QUIET_TIME_DIVISOR: u32 = 4;
+/// The longest interval of the sender, which keeps it below ten queries per second.
+const IDLE_INTERVAL: Duration = Duration::from_millis(110);
+/// The interval of the polls that cover all streams, and count their unsent rows.
+const SENDER_BACKLOG_INTERVAL: Duration = Duration::from_secs(1);
+const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The sender's scan below the bounds is repeated after this time, or after this many times its duration.
+const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL_FACTOR: u32 = 200;
+/// A standby scans this many times less often.
+const STANDBY_SCAN_FACTOR: u32 = 25;
+
+/// How long the pusher still counts as throttled after a wait, so that a scrape sees it.
+const THROTTLED_TIME_MIN: Duration = Duration::from_secs(30);
 /// Younger rows of another stream are not logged, because other Pods may be sending them.
 const UNSERVED_AGE_MIN: Duration = Duration::from_secs(10);
 const UNSERVED_REMEDY: &str = "unless other Pods send it, add it to the outbox's streams, or correct \
     the rows with UPDATE pyramid_outbox SET stream = 'RIGHT' WHERE stream = 'WRONG'";
 
-pub(crate) struct Poller<'a> {
-    database: &'a Database,
-    status: &'a Status,
-    sql_revisions: SqlRevisions,
-    streams: Vec<PolledSender>,
-    errors: ProblemLog,
-    unserved: ProblemLog,
+/// What the last poll of a stream has found.
+#[derive(Clone, Debug)]
+pub(crate) enum Table {
+    /// There was no poll yet, or it has failed.
+    Unknown,
+    /// The outbox has no rows and no identity.
+    Empty,
+    Polled(Polled),
 }
 
-struct PolledSender {
-    stream: StreamName,
-    table: watch::Sender<Option<TableState>>,
-    cursor: watch::Receiver<Option<String>>,
+#[derive(Clone, Debug)]
+pub(crate) struct Polled {
+    pub(crate) database_id: String,
+    pub(crate) state: TableState,
+    /// The start of the poll.
+    pub(crate) at: Instant,
+    /// A problem that does not stop this database from sending.
+    pub(crate) warning: Option<Problem>,
+}
+
+/// What a sender is doing, as far as the poller needs to know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    /// It is starting or paused, or its last turn has failed.
+    Unable,
+    Able,
+    /// It reads the stream, and so shows no other progress.
+    Searching,
+}
+
+#[derive(Debug)]
+struct SenderState {
+    activity: Activity,
+    /// The last known value of the cursor, from which the poll counts the unsent rows.
+    cursor: Option<String>,
+    sent_at: Option<Instant>,
+    wants_claim: bool,
 }
 
 /// A sender's side of the poller.
 pub(crate) struct PollerLink {
-    /// The result of the last poll, or `None` if it has failed. Every poll counts as a change.
-    pub(crate) table: watch::Receiver<Option<TableState>>,
-    /// The last known value of the cursor, from which the poll counts the unsent rows.
-    pub(crate) cursor: watch::Sender<Option<String>>,
+    /// Every poll of the stream counts as a change.
+    pub(crate) table: watch::Receiver<Table>,
+    state: Arc<Mutex<SenderState>>,
+    wake: Arc<Notify>,
+}
+
+impl PollerLink {
+    pub(crate) fn set_activity(&self, activity: Activity) {
+        let mut state = self.state.lock();
+        if state.activity != activity {
+            self.wake.notify_one();
+        }
+        state.activity = activity;
+    }
+
+    pub(crate) fn set_cursor(&self, cursor: &str) {
+        self.state.lock().cursor = Some(cursor.to_owned());
+    }
+
+    /// Shortens the interval of the stream's polls.
+    pub(crate) fn batch_sent(&self) {
+        self.state.lock().sent_at = Some(Instant::now());
+        self.wake.notify_one();
+    }
+
+    /// Makes the database name this pusher, for all streams that it is able to send.
+    pub(crate) fn claim(&self) {
+        self.state.lock().wants_claim = true;
+        self.wake.notify_one();
+    }
+}
+
+struct Stream {
+    name: String,
+    table: watch::Sender<Table>,
+    state: Arc<Mutex<SenderState>>,
+    role: Role,
+    needs_expiry: bool,
+    polled_at: Instant,
+}
+
+impl Stream {
+    fn is_sending(&self) -> bool {
+        self.role == Role::Sender && self.state.lock().activity != Activity::Unable
+    }
+
+    /// Returns when the stream must be polled without the others, if ever.
+    fn due_at(&self) -> Option<Instant> {
+        let quiet = self.state.lock().sent_at.map(|it| self.polled_at - it);
+        let interval = quiet.map_or(IDLE_INTERVAL, |it| it / QUIET_TIME_DIVISOR);
+        let due_at = self.polled_at + interval.clamp(BUSY_INTERVAL, IDLE_INTERVAL);
+        self.is_sending().then_some(due_at)
+    }
+
+    /// Passes the result of a poll that has started at `at` to the sender.
+    fn publish(&mut self, own_name: &str, poll: &Poll, polled: &PolledStream, at: Instant) {
+        self.polled_at = at;
+        self.role = match &polled.sender {
+            Some(sender) if sender != own_name => Role::Standby,
+            Some(_) | None => Role::Sender,
+        };
+        // Only a poll with the backlog looks at the old rows.
+        if polled.backlog.is_some() {
+            self.needs_expiry = polled.table.needs_expiry;
+        }
+        // An empty outbox may ignore the claim, and would be asked again and again.
+        if polled.sender.is_none() && poll.database_id.is_some() {
+            self.state.lock().wants_claim = true;
+        }
+        let Some(database_id) = poll.database_id.clone() else {
+            self.table.send_replace(Table::Empty);
+            return;
+        };
+        self.table.send_replace(Table::Polled(Polled {
+            database_id,
+            state: TableState {
+                role: self.role,
+                needs_expiry: self.needs_expiry,
+                ..polled.table.clone()
+            },
+            at,
+            warning: polled.warning.clone(),
+        }));
+    }
+}
+
+pub(crate) struct Poller<'a> {
+    database: &'a Database,
+    status: &'a Status,
+    sql_revisions: SqlRevisions,
+    lets_database_be_dropped: bool,
+    /// The name of this pusher in the database.
+    name: String,
+    streams: Vec<Stream>,
+    wake: Arc<Notify>,
+    database_id: Option<String>,
+    /// The start of the last poll of all streams, unless a call has failed since.
+    backlog_polled_at: Option<Instant>,
+    /// The end and the duration of the last scan.
+    last_scan: Option<(Instant, Duration)>,
+    errors: ProblemLog,
+    unserved: ProblemLog,
+    throttling: ProblemLog,
 }
 
 impl<'a> Poller<'a> {
+    /// Returns a poller, and a link for each stream of `config`.
     pub(crate) fn new(
         database: &'a Database,
         status: &'a Status,
-        sql_revisions: SqlRevisions,
-    ) -> Self {
-        Self {
+        config: &Config,
+    ) -> (Self, Vec<PollerLink>) {
+        let wake = Arc::new(Notify::new());
+        let connect = |name: String| {
+            let state = Arc::new(Mutex::new(SenderState {
+                activity: Activity::Unable,
+                cursor: None,
+                sent_at: None,
+                // In a rollout, the newest Pod stays the longest.
+                wants_claim: true,
+            }));
+            let (table, receiver) = watch::channel(Table::Unknown);
+            let link = PollerLink {
+                table: receiver,
+                state: Arc::clone(&state),
+                wake: Arc::clone(&wake),
+            };
+            let stream = Stream {
+                name,
+                table,
+                state,
+                role: Role::Standby,
+                needs_expiry: false,
+                polled_at: Instant::now(),
+            };
+            (stream, link)
+        };
+        let names = config.streams.iter().map(ToString::to_string);
+        let (streams, links) = names.map(connect).unzip();
+        let poller = Self {
             database,
             status,
-            sql_revisions,
-            streams: Vec::new(),
+            sql_revisions: config.sql_revisions,
+            lets_database_be_dropped: config.lets_database_be_dropped,
+            name: format!("{:016x}", RandomState::new().hash_one(0)),
+            streams,
+            wake,
+            database_id: None,
+            backlog_polled_at: None,
+            last_scan: None,
             errors: ProblemLog::default(),
             unserved: ProblemLog::default(),
+            throttling: ProblemLog::default(),
+        };
+        (poller, links)
+    }
+
+    /// Polls until `stop` is cancelled, and then hands its streams to the other pushers.
+    pub(crate) async fn run(mut self, stop: &CancellationToken) {
+        loop {
+            if let Err(problem) = self.poll().await {
+                self.report_failure(problem);
+                stop.run_until_cancelled(sleep(RETRY_DELAY)).await;
+            }
+            if stop.run_until_cancelled(self.wait()).await.is_none() {
+                break;
+            }
+        }
+        let own = self.names(|stream, _| stream.role == Role::Sender);
+        if !own.is_empty()
+            && let Err(problem) = self.database.claim(&own, None, Some(&self.name)).await
+        {
+            // Another pusher then takes over a few seconds later.
+            tracing::debug!(error = problem.message, "cannot hand the outbox over");
         }
     }
 
-    pub(crate) fn add(&mut self, stream: StreamName) -> PollerLink {
-        let link_cursor = watch::Sender::new(None);
-        let table = watch::Sender::new(None);
-        let cursor = link_cursor.subscribe();
-        let link = PollerLink {
-            table: table.subscribe(),
-            cursor: link_cursor,
-        };
-        self.streams.push(PolledSender {
-            stream,
-            table,
-            cursor,
-        });
-        link
+    fn role(&self) -> Role {
+        let is_sender = self.streams.iter().any(Stream::is_sending);
+        if is_sender {
+            Role::Sender
+        } else {
+            Role::Standby
+        }
     }
 
-    /// Polls until the future is dropped.
-    pub(crate) async fn run(mut self) {
-        let mut backlog_due_at = Instant::now();
-        loop {
-            let started_at = Instant::now();
-            let with_backlog = started_at >= backlog_due_at;
-            let streams: Vec<_> = self
-                .streams
-                .iter()
-                .map(|it| (it.stream.as_str(), it.cursor.borrow().clone()))
-                .collect();
-            let result = self.database.poll(&streams, with_backlog).await;
-            match result.and_then(|poll| self.check_revision(poll)) {
-                Ok(polled) => {
-                    if with_backlog {
-                        backlog_due_at = started_at + BACKLOG_INTERVAL;
-                        self.report_backlogs(&polled);
-                    }
-                    for (sender, polled) in self.streams.iter().zip(polled) {
-                        sender.table.send_replace(Some(polled.table));
-                    }
-                    sleep_until(started_at + POLL_INTERVAL).await;
-                }
-                Err(problem) => {
-                    backlog_due_at = started_at;
-                    self.report_failure(problem);
-                    sleep(RETRY_DELAY).await;
-                }
+    fn names(&self, filter: impl Fn(&Stream, &SenderState) -> bool) -> Vec<&str> {
+        let streams = self.streams.iter();
+        let chosen = streams.filter(|it| filter(it, &it.state.lock()));
+        chosen.map(|it| it.name.as_str()).collect()
+    }
+
+    fn wants_claim(&self) -> bool {
+        let wanted = self.names(|_, it| it.wants_claim && it.activity != Activity::Unable);
+        !wanted.is_empty()
+    }
+
+    fn backlog_due_at(&self) -> Instant {
+        let interval = match self.role() {
+            Role::Sender => SENDER_BACKLOG_INTERVAL,
+            Role::Standby => STANDBY_INTERVAL,
+        };
+        self.backlog_polled_at
+            .map_or_else(Instant::now, |it| it + interval)
+    }
+
+    /// Waits until a poll is due, and the budget allows it.
+    async fn wait(&mut self) {
+        while !self.wants_claim() {
+            let streams = self.streams.iter().filter_map(Stream::due_at);
+            let due_at = streams.fold(self.backlog_due_at(), Instant::min);
+            tokio::select! {
+                () = sleep_until(due_at) => break,
+                () = self.wake.notified() => {}
+            }
+        }
+        let delay = self.database.budget_delay();
+        if delay > IDLE_INTERVAL {
+            self.report_throttling(delay);
+        }
+        // A standby that takes over gets the larger share, which shortens the wait.
+        let waited = sleep(delay);
+        let claimed = async {
+            while self.role() == Role::Sender || !self.wants_claim() {
+                self.wake.notified().await;
+            }
+        };
+        tokio::select! {
+            () = waited, if !delay.is_zero() => {}
+            () = claimed, if !delay.is_zero() => {}
+            else => {}
+        }
+    }
+
+    async fn poll(&mut self) -> Result<(), Problem> {
+        let mut with_backlog = Instant::now() >= self.backlog_due_at();
+        // The revision is checked first, so a claim follows at least one poll.
+        if self.backlog_polled_at.is_some() {
+            with_backlog |= self.claim(with_backlog).await?;
+        }
+
+        let started_at = Instant::now();
+        // Streams that are nearly due share the poll.
+        let horizon = started_at + BUSY_INTERVAL;
+        let is_due = |it: &Stream| with_backlog || it.due_at().is_some_and(|at| at < horizon);
+        let due: Vec<_> = self.streams.iter().map(is_due).collect();
+        let arguments: Vec<_> = (self.streams.iter().zip(&due))
+            .filter(|(_, is_due)| **is_due)
+            .map(|(it, _)| (it.name.as_str(), it.state.lock().cursor.clone()))
+            .collect();
+        if arguments.is_empty() {
+            return Ok(());
+        }
+        let poll = self.database.poll(&arguments, with_backlog).await?;
+        self.check_revision(poll.revision)?;
+        self.check_identity(&poll);
+        let streams = (self.streams.iter_mut().zip(due)).filter(|(_, is_due)| *is_due);
+        for ((stream, _), polled) in streams.zip(&poll.streams) {
+            stream.publish(&self.name, &poll, polled, started_at);
+        }
+        self.database.set_role(self.role());
+
+        if with_backlog {
+            self.backlog_polled_at = Some(started_at);
+            self.report_backlogs(&poll.streams);
+            self.scan().await?;
+            if self.lets_database_be_dropped {
+                self.database.close_if_dropped().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Claims the streams if a sender has asked for that, or else renews the claims of searching
+    /// senders. Returns whether the roles may have changed.
+    async fn claim(&self, may_renew: bool) -> Result<bool, Problem> {
+        let name = Some(self.name.as_str());
+        if self.wants_claim() {
+            let able = self.names(|_, it| it.activity != Activity::Unable);
+            let take_wish = |stream: &Stream| {
+                let mut state = stream.state.lock();
+                state.wants_claim &= state.activity == Activity::Unable;
+            };
+            self.streams.iter().for_each(take_wish);
+            self.database.claim(&able, name, None).await?;
+            return Ok(true);
+        }
+        let searching = self.names(|_, it| it.activity == Activity::Searching);
+        if may_renew && !searching.is_empty() {
+            self.database.claim(&searching, name, name).await?;
+        }
+        Ok(false)
+    }
+
+    /// Reports an outdated revision, and fails if it is too old for this pusher.
+    fn check_revision(&self, revision: u32) -> Result<(), Problem> {
+        let revisions = self.sql_revisions;
+        self.status.set_sql_warning(revisions.warning(revision));
+        if revision < revisions.needed {
+            let advice = revisions.upgrade_advice(revision);
+            return Err(Problem::new(NOT_INSTALLED, advice));
+        }
+        Ok(())
+    }
+
+    fn check_identity(&mut self, poll: &Poll) {
+        if poll.database_id == self.database_id {
+            return;
+        }
+        if let Some(old_identity) = self.database_id.take() {
+            tracing::warn!(
+                old_identity,
+                "the outbox was emptied or replaced, which destroys its unsent rows; new rows are \
+                 sent under a new identity"
+            );
+        }
+        self.database_id.clone_from(&poll.database_id);
+        if self.database_id.is_none() {
+            // A claim draws the identity of a database that has just got its migration.
+            for stream in &self.streams {
+                stream.state.lock().wants_claim = true;
             }
         }
     }
 
-    /// Reports an outdated revision. Returns the streams, unless the revision is too old to send them.
-    fn check_revision(&self, poll: Poll) -> Result<Vec<PolledStream>, Problem> {
-        let revisions = self.sql_revisions;
-        self.status
-            .set_sql_warning(revisions.warning(poll.revision));
-        if poll.revision < revisions.needed {
-            let advice = revisions.upgrade_advice(poll.revision);
-            return Err(Problem::new(NOT_INSTALLED, advice));
+    /// Looks for rows below the bounds if that is due.
+    async fn scan(&mut self) -> Result<(), Problem> {
+        let is_due = match (self.last_scan, self.role()) {
+            (None, role) => role == Role::Sender,
+            (Some((ended_at, time)), role) => {
+                let interval = SCAN_INTERVAL_MIN.max(time * SCAN_INTERVAL_FACTOR);
+                let factor = match role {
+                    Role::Sender => 1,
+                    Role::Standby => STANDBY_SCAN_FACTOR,
+                };
+                ended_at.elapsed() >= interval * factor
+            }
+        };
+        let able = self.names(|_, it| it.activity != Activity::Unable);
+        if !is_due || able.is_empty() {
+            return Ok(());
         }
-        Ok(poll.streams)
+        let started_at = Instant::now();
+        let result = self.database.scan(&able).await;
+        self.last_scan = Some((Instant::now(), started_at.elapsed()));
+        for (stream, rows) in result? {
+            tracing::warn!(
+                stream,
+                rows,
+                "rows waited below the bound of the outbox's scans, and are sent late"
+            );
+        }
+        Ok(())
+    }
+
+    fn report_throttling(&mut self, delay: Duration) {
+        let until = Instant::now() + delay + THROTTLED_TIME_MIN;
+        self.status.set_throttled_until(until);
+        if self.throttling.admit("throttled") {
+            tracing::warn!(
+                delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
+                guide = "docs/guides/outbox.md#the-load-on-your-database",
+                "the outbox polls less often, because its queries are expensive"
+            );
+        }
     }
 
     fn report_backlogs(&mut self, polled: &[PolledStream]) {
@@ -147,10 +477,11 @@ impl<'a> Poller<'a> {
     }
 
     fn report_failure(&mut self, problem: Problem) {
+        self.backlog_polled_at = None;
         self.errors.warn(None, &problem);
         self.status.set_poll(Err(problem));
-        for sender in &self.streams {
-            sender.table.send_replace(None);
+        for stream in &self.streams {
+            stream.table.send_replace(Table::Unknown);
         }
     }
 }

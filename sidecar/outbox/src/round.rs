@@ -2,9 +2,9 @@
 //! no I/O.
 //!
 //! A crash, a lost response and a recovery of the Writer all need the same: send the batch after the
-//! cursor. If the database does not know the cursor, it has lost commits. The round then reads ever
-//! longer tails of the stream, and copies their batches back. Each step leaves a valid chain, so a
-//! round can end at any point, and any number can run at once.
+//! cursor. If the database does not know the cursor, it has lost commits. The round then finds the
+//! first lost batch in the stream, and copies the batches back in groups. Each step leaves a valid
+//! chain, so a round can end at any point, and any number can run at once.
 //!
 //! A batch that has lost rows must be formed again. A sender with a stale cursor must not do that, so
 //! the cursor first moves to `BASE discards NAME`. Any sender that finds this value discards the
@@ -13,9 +13,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::mem::take;
 use std::ops::Range;
-
-use pyramid_protocol::pb::v1::Cursor;
 
 use crate::batch::{self, PendingBatch, SentBatch};
 use crate::status::Problem;
@@ -23,7 +22,9 @@ use crate::status::Problem;
 /// The reason of a round that has not found the cursor's batch.
 pub(crate) const CURSOR_UNKNOWN: &str = "CURSOR_UNKNOWN";
 
-const DESTINATION_CHANGED: &str = "DESTINATION_CHANGED";
+/// The size at which a group of lost batches is stored. One call then takes about 0.1 s.
+const GROUP_BATCHES_MAX: usize = 500;
+const GROUP_MARKS_MAX: usize = 5000;
 
 /// The middle of a cursor's value while a batch is being discarded.
 const DISCARDS: &str = " discards ";
@@ -51,8 +52,9 @@ pub(crate) enum Action {
     ReadFrom(u64),
     /// Report the next complete batch as [`Event::Batch`], or else [`Event::EndOfStream`].
     ReadBatch,
-    /// Store the batch if the database knows its base, and report [`Event::Stored`].
-    Store(SentBatch),
+    /// Store each batch whose base the database knows, on the way to this value of the cursor, and
+    /// report [`Event::Stored`].
+    Store(String, Vec<SentBatch>),
     Finish(Result<Outcome, Problem>),
 }
 
@@ -62,8 +64,8 @@ pub(crate) enum Event {
     /// The value of the cursor, which is empty if it does not exist.
     Cursor(String),
     Successor(Successor),
-    /// The cursor now has this value.
-    Appended(String),
+    /// The cursor has moved as requested.
+    Appended,
     /// The cursor has moved, or the batch has been replaced.
     Overtaken,
     Discarded,
@@ -74,8 +76,10 @@ pub(crate) enum Event {
     Offsets(Range<u64>),
     Batch(SentBatch),
     EndOfStream,
-    /// The batch with this name was offered to the database.
-    Stored(String),
+    /// The chain now has this many of the batches.
+    Stored {
+        known_count: usize,
+    },
 }
 
 /// What the database has after a value of the cursor.
@@ -84,14 +88,13 @@ pub(crate) enum Successor {
     /// The stream has all rows.
     Nothing,
     Batch(PendingBatch),
-    /// The chain lacks the cursor's batch, and starts at this number.
+    /// The chain lacks the cursor's batch, and has the numbers from `oldest` to `last`.
     UnknownCursor {
         oldest: u64,
+        last: u64,
     },
-    /// The cursor is missing, and the chain was started for this other stream or cursor.
-    OtherDestination(String),
-    /// The stream has no chain yet, and its cursor names a batch of this other stream.
-    OtherStream(String),
+    /// The database has got another identity since the last poll.
+    OtherIdentity,
     /// The next batch has lost rows or has grown.
     Changed {
         name: String,
@@ -104,13 +107,13 @@ pub(crate) enum Successor {
 }
 
 /// The end of a round without an error.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// The stream has all rows.
     Idle,
-    /// This sender has moved the cursor to this value.
-    Sent(String),
-    /// Another sender is doing the work.
+    /// This sender has moved the cursor. With `has_more`, the next round should follow at once.
+    Sent { has_more: bool },
+    /// Another sender is doing the work, or the database has changed.
     Overtaken,
 }
 
@@ -119,20 +122,39 @@ pub(crate) enum Outcome {
 pub(crate) struct Round {
     cursor: String,
     search: Search,
+    has_more: bool,
 }
 
 /// The progress of the search for batches that the database has lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum Search {
     NotStarted,
-    /// The last read started at `from`, in a stream with the offsets from `first` to `end`.
-    Reading {
-        first: u64,
-        end: u64,
-        from: u64,
+    /// The cursor was read again after the database did not know it. An earlier server has therefore
+    /// appended at most one later batch, unless it is still running.
+    CursorIsFresh,
+    /// The stream's offsets are being read. The chain has these numbers.
+    Starting {
+        oldest: u64,
+        last: u64,
     },
+    Reading(Tail),
     /// The whole stream has been read, or must not be read again yet.
     Exhausted,
+}
+
+/// A read from some offset to the end of the stream.
+#[derive(Debug, PartialEq, Eq)]
+struct Tail {
+    /// The offsets of the stream's records.
+    offsets: Range<u64>,
+    from: u64,
+    /// The numbers of the chain's oldest batch, and of the last batch that the chain can have by now.
+    oldest: u64,
+    last: u64,
+    /// The batches that are read, but not stored yet.
+    group: Vec<SentBatch>,
+    /// Whether the read has reached the cursor's batch or the end of the stream.
+    is_done: bool,
 }
 
 impl Round {
@@ -145,6 +167,7 @@ impl Round {
             } else {
                 Search::Exhausted
             },
+            has_more: true,
         }
     }
 
@@ -173,27 +196,32 @@ impl Round {
             }
             Event::ChainFound => Action::Finish(Err(cursor_removed())),
             Event::ChainNotFound(first) => Action::MoveCursor(String::new(), first),
-            Event::Successor(Successor::OtherStream(stream)) => {
-                Action::Finish(Err(stream_renamed(&stream)))
-            }
             Event::Successor(Successor::Nothing) => Action::Finish(Ok(Outcome::Idle)),
-            Event::Successor(Successor::Batch(batch)) => Action::Append(self.cursor.clone(), batch),
-            Event::Successor(Successor::UnknownCursor { oldest }) => self.search(oldest),
-            Event::Successor(Successor::OtherDestination(destination)) => {
-                Action::Finish(Err(destination_changed(&destination)))
+            Event::Successor(Successor::Batch(batch)) => {
+                self.has_more = batch.has_more;
+                Action::Append(self.cursor.clone(), batch)
             }
-            Event::Appended(name) => Action::Finish(Ok(Outcome::Sent(name))),
-            Event::Overtaken => Action::Finish(Ok(Outcome::Overtaken)),
-            Event::Offsets(offsets) => {
-                self.read_further_back(offsets.start, offsets.end, offsets.end)
+            Event::Successor(Successor::UnknownCursor { oldest, last }) => {
+                self.search(oldest, last)
             }
-            Event::Batch(batch) => Action::Store(batch),
-            Event::Stored(name) if name != self.cursor => Action::ReadBatch,
-            Event::Stored(_) | Event::EndOfStream => Action::FindSuccessor(self.cursor.clone()),
+            Event::Appended => Action::Finish(Ok(Outcome::Sent {
+                has_more: self.has_more,
+            })),
+            Event::Overtaken | Event::Successor(Successor::OtherIdentity) => {
+                Action::Finish(Ok(Outcome::Overtaken))
+            }
+            event @ (Event::Offsets(_)
+            | Event::Batch(_)
+            | Event::EndOfStream
+            | Event::Stored { .. }) => self.continue_search(event),
         }
     }
 
-    fn search(&mut self, oldest: u64) -> Action {
+    fn search(&mut self, oldest: u64, last: u64) -> Action {
+        if self.search == Search::NotStarted {
+            self.search = Search::CursorIsFresh;
+            return Action::ReadCursor;
+        }
         let number = batch::number(&self.cursor);
         if self.cursor.is_empty() || number.is_some_and(|it| it < oldest) {
             return Action::Finish(Err(rows_expired(&self.cursor, oldest)));
@@ -202,14 +230,17 @@ impl Round {
         if number.is_none_or(|it| it == oldest) {
             return Action::Finish(Err(cursor_unknown(&self.cursor)));
         }
-        match self.search {
-            Search::NotStarted => Action::ReadOffsets,
-            // A batch is stored only after its base, so a read must start at or before the first lost one.
-            Search::Reading { first, end, from } if from > first => {
-                self.read_further_back(first, end, from)
+        match &mut self.search {
+            Search::NotStarted | Search::CursorIsFresh | Search::Starting { .. } => {
+                self.search = Search::Starting { oldest, last };
+                Action::ReadOffsets
+            }
+            Search::Reading(tail) if tail.can_grow() => {
+                tail.last = last;
+                tail.grow()
             }
             // A recovery of the Writer may have removed the batch during the search.
-            Search::Reading { .. } => {
+            Search::Reading(_) => {
                 self.search = Search::Exhausted;
                 Action::ReadCursor
             }
@@ -217,40 +248,74 @@ impl Round {
         }
     }
 
-    /// Doubles the distance from the end, so that all reads together are at most twice the last one.
-    fn read_further_back(&mut self, first: u64, end: u64, last_from: u64) -> Action {
-        let distance = end.saturating_sub(last_from).saturating_mul(2).max(1);
-        let from = end.saturating_sub(distance).max(first);
-        self.search = Search::Reading { first, end, from };
-        Action::ReadFrom(from)
+    fn continue_search(&mut self, event: Event) -> Action {
+        let cursor = &self.cursor;
+        match (&mut self.search, event) {
+            (&mut Search::Starting { oldest, last }, Event::Offsets(offsets)) => {
+                let mut tail = Tail {
+                    from: offsets.end,
+                    offsets,
+                    oldest,
+                    last,
+                    group: Vec::new(),
+                    is_done: false,
+                };
+                let action = tail.grow();
+                self.search = Search::Reading(tail);
+                action
+            }
+            (Search::Reading(tail), Event::Batch(batch)) => tail.add(batch, cursor),
+            (Search::Reading(tail), Event::EndOfStream) if !tail.group.is_empty() => {
+                tail.is_done = true;
+                Action::Store(cursor.clone(), take(&mut tail.group))
+            }
+            (Search::Reading(tail), Event::Stored { known_count }) if !tail.is_done => {
+                if known_count == 0 && tail.can_grow() {
+                    tail.grow()
+                } else {
+                    Action::ReadBatch
+                }
+            }
+            _ => Action::FindSuccessor(cursor.clone()),
+        }
     }
 }
 
-/// Returns whether a round is needed, given what a poll has found in the database.
-pub(crate) fn has_work(cursor: &str, last_batch: Option<&str>, has_waiting_rows: bool) -> bool {
-    let is_sent = match last_batch {
-        Some(name) => name == cursor || (cursor.is_empty() && batch::number(name) == Some(0)),
-        None => cursor.is_empty(),
-    };
-    has_waiting_rows || !is_sent
-}
+impl Tail {
+    fn can_grow(&self) -> bool {
+        self.from > self.offsets.start
+    }
 
-/// Fails if another cursor is further along the same chain. The outbox's cursor has then been renamed,
-/// and a restored backup has brought the old name back.
-pub(crate) fn check_other_cursors(value: &str, cursors: &[Cursor]) -> Result<(), Problem> {
-    let is_ahead = |other: &&Cursor| {
-        batch::is_same_chain(value, &other.value)
-            && batch::number(&other.value) > batch::number(value)
-    };
-    let Some(other) = cursors.iter().find(is_ahead) else {
-        return Ok(());
-    };
-    let message = format!(
-        "later rows were sent with the cursor \"{}\", and would be sent again; use that name in \
-         pyramid_outbox_settings, or copy its value",
-        other.name
-    );
-    Err(Problem::new(DESTINATION_CHANGED, message))
+    /// Doubles the distance from the end, so that all reads together are at most twice the last one.
+    fn grow(&mut self) -> Action {
+        let Range { start, end } = self.offsets;
+        let distance = end.saturating_sub(self.from).saturating_mul(2).max(1);
+        self.from = end.saturating_sub(distance).max(start);
+        self.group.clear();
+        self.is_done = false;
+        Action::ReadFrom(self.from)
+    }
+
+    fn add(&mut self, batch: SentBatch, cursor: &str) -> Action {
+        let number = batch::number(&batch.name).unwrap_or_default();
+        // A batch is stored only after its base, so a read must start at or before the first lost batch.
+        let lacks_base = number > self.last + 1;
+        if lacks_base && self.can_grow() {
+            return self.grow();
+        }
+        if lacks_base || number <= self.oldest {
+            return Action::ReadBatch;
+        }
+        self.last = self.last.max(number);
+        self.is_done = batch.name == cursor;
+        self.group.push(batch);
+        let mark_count: usize = self.group.iter().map(|it| it.marks.len()).sum();
+        if self.is_done || self.group.len() >= GROUP_BATCHES_MAX || mark_count >= GROUP_MARKS_MAX {
+            Action::Store(cursor.to_owned(), take(&mut self.group))
+        } else {
+            Action::ReadBatch
+        }
+    }
 }
 
 fn cursor_removed() -> Problem {
@@ -260,19 +325,10 @@ fn cursor_removed() -> Problem {
     Problem::new(CURSOR_UNKNOWN, message)
 }
 
-fn stream_renamed(old: &str) -> Problem {
-    let message = format!(
-        "the cursor belongs to the stream \"{old}\"; if this one replaces it, rename it in \
-         pyramid_outbox_batches and then in pyramid_outbox, and otherwise remove the cursor"
-    );
-    Problem::new(DESTINATION_CHANGED, message)
-}
-
 fn cursor_unknown(cursor: &str) -> Problem {
     let message = format!(
-        "cannot tell which rows were sent: the records up to batch {cursor} are gone or erased, or \
-         came from another database; restore a newer backup, give each database its own cursor in \
-         pyramid_outbox_settings, or set the stream's cursor"
+        "cannot tell which rows were sent: the records up to batch {cursor} are gone or erased; \
+         restore a newer backup, or set the stream's cursor"
     );
     Problem::new(CURSOR_UNKNOWN, message)
 }
@@ -284,12 +340,4 @@ fn rows_expired(cursor: &str, oldest: u64) -> Problem {
          {oldest}; restore the stream, or set its cursor"
     );
     Problem::new("ROWS_EXPIRED", message)
-}
-
-fn destination_changed(destination: &str) -> Problem {
-    let message = format!(
-        "the rows were sent to the stream and cursor \"{destination}\", and would all be sent \
-         again; use those names, or set the new cursor to the value of the old one"
-    );
-    Problem::new(DESTINATION_CHANGED, message)
 }

@@ -1,43 +1,43 @@
 //! [`Sender`]: runs the rounds of one stream, and deletes its old rows.
 
 mod scan;
+mod target;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use pyramid_client::{AppendSession, Client, ReadBudget, append};
+use pyramid_client::{Client, ReadBudget};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::limits::RECORD_BYTES_MAX;
-use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::{Backoff, Budget, Reservation};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::batch::{PendingBatch, SentBatch, invalid_row, is_same_chain};
-use crate::database::{Chain, Database, TableState};
+use crate::batch::{self, PendingBatch, SentBatch, invalid_row, is_same_chain};
+use crate::cursors::cursor_name;
+use crate::database::{Chain, Database};
+use crate::duty::{Duty, Role};
 use crate::expiry::ArchiveTracker;
-use crate::poller::PollerLink;
-use crate::round::{self, Action, CURSOR_UNKNOWN, Event, Outcome, Round};
+use crate::poller::{Activity, Polled, PollerLink, Table};
+use crate::round::{Action, CURSOR_UNKNOWN, Event, Outcome, Round};
 use crate::sender::scan::Scan;
+use crate::sender::target::{Position, Target, get_stream};
 use crate::status::{Problem, ProblemLog, Status};
 
-/// While a stream has a cursor with this name, no pusher sends to it or changes its rows.
-const PAUSE_CURSOR: &str = "outbox-paused";
-
-/// The age at which the stream's cursors are read again, which reveals a pause or a recovery.
-const CURSORS_TTL: Duration = Duration::from_secs(1);
-/// How long a sender that was overtaken leaves the work to the other one.
-const OVERTAKEN_DELAY: Duration = Duration::from_secs(1);
+/// The longest time between two turns, so that a pause is seen even while polls are rare.
+const TURN_INTERVAL_MAX: Duration = Duration::from_millis(2200);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// A small batch counts as this large, which limits the number of open append sessions.
 const IN_FLIGHT_BYTES_MIN: usize = 128 << 10;
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 /// A search that has read the stream in vain is repeated after this many times its duration.
 const SEARCH_DELAY_FACTOR: u32 = 10;
 const SEARCH_DELAY_MIN: Duration = Duration::from_secs(5);
 const SEARCH_DELAY_MAX: Duration = Duration::from_secs(300);
+/// The shortest time between two log lines about a search.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pusher, as the outbox uses it.
 #[async_trait::async_trait]
@@ -76,34 +76,47 @@ pub(crate) struct Shared {
     pub(crate) stop: CancellationToken,
 }
 
+/// How a turn has ended, unless it has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Turn {
+    Paused,
+    /// The last poll has failed, which the poller reports.
+    NoDatabase,
+    /// There was nothing for this pusher to do.
+    Waited,
+    /// More old rows are due.
+    Expiring,
+    Round(Outcome),
+}
+
+/// The state that the log has last announced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Announced {
+    Nothing,
+    Sending,
+    Paused,
+}
+
 pub(crate) struct Sender<'a> {
     shared: &'a Shared,
     stream: StreamName,
     poller: PollerLink,
-    cursors: Option<Cursors>,
-    /// The value of [`PAUSE_CURSOR`], and an epoch in which it was seen.
-    pause: Option<(String, u64)>,
-    /// The outcome of the last round, unless the last turn had none.
-    last_outcome: Option<Outcome>,
-    /// The session lasts only for consecutive batches, so an idle stream has no call open.
-    session: Option<AppendSession>,
+    target: Target,
+    duty: Duty,
     may_read: bool,
     search_due_at: Instant,
     archive: ArchiveTracker,
-    expiry_due_at: Instant,
+    announced: Announced,
     errors: ProblemLog,
     expiry_errors: ProblemLog,
-    /// Whether the last logged state is a pause, or `None` if it is neither that nor sending.
-    logged_pause: Option<bool>,
 }
 
-/// What the Writer has last returned.
-struct Cursors {
-    /// The name of the outbox's cursor, or `None` if the database could not be asked for it.
-    name: Option<String>,
-    value: String,
-    is_paused: bool,
-    read_at: Instant,
+/// What a round has done since it began to read the stream.
+struct Search {
+    /// Whether a poll has named this pusher. If a later poll names another, that one continues alone.
+    was_sender: bool,
+    log_due_at: Instant,
+    lost_count: u64,
 }
 
 impl<'a> Sender<'a> {
@@ -113,17 +126,14 @@ impl<'a> Sender<'a> {
             shared,
             stream,
             poller,
-            cursors: None,
-            pause: None,
-            last_outcome: None,
-            session: None,
+            target: Target::default(),
+            duty: Duty::new(Instant::now()),
             may_read: false,
             search_due_at: Instant::now(),
             archive: ArchiveTracker::default(),
-            expiry_due_at: Instant::now(),
+            announced: Announced::Nothing,
             errors: ProblemLog::default(),
             expiry_errors: ProblemLog::default(),
-            logged_pause: None,
         }
     }
 
@@ -135,26 +145,25 @@ impl<'a> Sender<'a> {
             let is_stopping = shared.stop.is_cancelled();
             let result = self.turn(is_stopping).boxed().await;
             self.report(&result);
-            self.last_outcome = result.clone().ok().flatten();
+            self.target.close_idle_session();
             if result.is_ok() {
                 backoff.reset();
             }
-            if !matches!(self.last_outcome, Some(Outcome::Sent(_))) {
-                self.session = None;
-            }
+            let budget_delay = shared.database.budget_delay();
             let (delay, ends_at_poll) = match result {
-                Ok(Some(Outcome::Sent(_))) => continue,
                 // The other sender may be stopping too.
-                Ok(Some(Outcome::Overtaken)) if is_stopping => continue,
+                Ok(Turn::Round(Outcome::Sent { .. } | Outcome::Overtaken)) if is_stopping => {
+                    continue;
+                }
                 Ok(_) | Err(_) if is_stopping => return,
-                Ok(Some(Outcome::Overtaken)) => (OVERTAKEN_DELAY, false),
-                Ok(Some(Outcome::Idle)) if self.has_overdue_expiry() => continue,
-                Ok(Some(Outcome::Idle) | None) => (CURSORS_TTL, true),
-                Err(_) => (backoff.next_delay(), false),
+                Ok(Turn::Round(Outcome::Sent { has_more: true }) | Turn::Expiring) => {
+                    (budget_delay, false)
+                }
+                Ok(_) => (TURN_INTERVAL_MAX, true),
+                Err(_) => (backoff.next_delay().max(budget_delay), false),
             };
-            // A poll from before the end of this turn would only cause a needless round.
-            if self.last_outcome.is_some() {
-                self.poller.table.mark_unchanged();
+            if delay.is_zero() {
+                continue;
             }
             tokio::select! {
                 biased;
@@ -165,98 +174,103 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Runs a round if there may be work, and deletes old rows if that is due. Returns `None` if the
-    /// stream is paused or the last poll has failed.
-    async fn turn(&mut self, is_stopping: bool) -> Result<Option<Outcome>, Problem> {
+    /// Runs a round if there may be work, and deletes old rows if that is due.
+    async fn turn(&mut self, is_stopping: bool) -> Result<Turn, Problem> {
         let route = self.shared.host.route(self.stream.as_str())?;
         let table = self.poller.table.borrow_and_update().clone();
-        let cursor_name = table.as_ref().map(|it| it.cursor_name.as_str());
-        let cursor = self.recent_cursor(&route, cursor_name).await?;
-        let Some((table, cursor)) = table.as_ref().zip(cursor) else {
-            return Ok(None);
+        if let Table::Polled(polled) = &table {
+            self.target
+                .set_cursor_name(cursor_name(&polled.database_id));
+        }
+        let Position::At(cursor) = self.target.recent_position(&route).await? else {
+            return Ok(Turn::Paused);
         };
+        if matches!(table, Table::Unknown) {
+            return Ok(Turn::NoDatabase);
+        }
         // Only a search reads, so a missing permission would otherwise show up during a failover.
         if !self.may_read {
             scan::check_permission(&route, self.shared.host.read_budget()).await?;
             self.may_read = true;
         }
-
-        let has_work =
-            round::has_work(&cursor, table.last_batch.as_deref(), table.has_waiting_rows);
-        let result = match &self.last_outcome {
-            Some(Outcome::Idle) if !has_work && !is_stopping => Ok(Some(Outcome::Idle)),
-            Some(Outcome::Sent(_)) => self.round(&route, table, Some(cursor)).await,
-            Some(Outcome::Idle | Outcome::Overtaken) | None => {
-                self.round(&route, table, None).await
-            }
+        let Table::Polled(polled) = table else {
+            return Ok(Turn::Waited);
         };
+
+        let mut result = Ok(Turn::Waited);
+        if self.duty.needs_round(&cursor, &polled.state, polled.at) || is_stopping {
+            result = self.round(&route, &polled).await;
+            match &result {
+                Ok(Turn::Round(outcome)) => self.duty.round_ended(*outcome, Instant::now()),
+                Ok(_) => return result,
+                Err(_) => self.duty.round_failed(cursor.clone()),
+            }
+        }
         // Old rows also expire while new ones cannot be sent.
-        if result != Ok(None) && self.has_overdue_expiry() && !is_stopping {
-            self.expire(&route, &table.cursor_name).await;
+        if self
+            .duty
+            .needs_expiry(&cursor, &polled.state, Instant::now())
+            && !is_stopping
+        {
+            let has_more = self.expire(&route).await;
+            self.duty.expiry_ended(has_more, Instant::now());
+            if has_more && result == Ok(Turn::Waited) {
+                return Ok(Turn::Expiring);
+            }
         }
         result
     }
 
-    /// Runs a round, from `cursor` if this sender has just moved it. Returns `None` after a pause.
-    async fn round(
-        &mut self,
-        route: &Route,
-        table: &TableState,
-        cursor: Option<String>,
-    ) -> Result<Option<Outcome>, Problem> {
+    async fn round(&mut self, route: &Route, polled: &Polled) -> Result<Turn, Problem> {
         let shared = self.shared;
         let stream = self.stream.clone();
         let stream = stream.as_str();
-        let cursor_name = table.cursor_name.as_str();
-        let chain = Chain {
-            stream,
-            qualified_stream: &route.stream,
-            cursor_name,
-        };
         let started_at = Instant::now();
+        let Position::At(cursor) = self.target.position_to_send(route).await? else {
+            return Ok(Turn::Paused);
+        };
         let mut round = Round::new(started_at >= self.search_due_at);
-        let mut action = cursor.map_or(Action::ReadCursor, |it| round.step(Event::Cursor(it)));
-        let mut scan = Scan::new(route, cursor_name, shared.host.read_budget());
-        let mut has_searched = false;
+        let mut action = round.step(Event::Cursor(cursor));
+        let cursor_name = cursor_name(&polled.database_id);
+        let mut scan = Scan::new(route, &cursor_name, shared.host.read_budget());
+        let mut search = None;
         let result = loop {
-            // A search can take long, and must not ignore a pause.
-            if has_searched
-                && self
-                    .recent_cursor(route, Some(cursor_name))
-                    .await?
-                    .is_none()
+            let (stream_id, epoch) = self.target.history();
+            let chain = Chain {
+                stream,
+                database_id: &polled.database_id,
+                stream_id,
+                epoch,
+            };
+            if let Some(search) = &mut search
+                && let Some(turn) = self.interrupt_search(route, search).await?
             {
-                return Ok(None);
+                return Ok(turn);
             }
             let event = match action {
-                Action::ReadCursor => match self.read_cursor(route, Some(cursor_name)).await? {
-                    Some(value) => Event::Cursor(value),
-                    None => return Ok(None),
+                Action::ReadCursor => match self.target.read_position(route).await? {
+                    Position::At(value) => Event::Cursor(value),
+                    Position::Paused => return Ok(Turn::Paused),
                 },
                 Action::FindSuccessor(cursor) => {
                     scan.close();
                     Event::Successor(shared.database.find_successor(chain, &cursor).await?)
                 }
-                Action::Append(cursor, batch) => self.append(route, chain, cursor, batch).await?,
+                Action::Append(cursor, batch) => self.append(route, cursor, batch).await?,
                 Action::MoveCursor(base, next) => {
-                    self.move_cursor(route, chain, base, next, Bytes::new())
-                        .await?
+                    let moved = self.target.move_cursor(route, base, next, Bytes::new());
+                    moved.await?
                 }
                 Action::Discard(name) => {
                     shared.database.discard(stream, &name).await?;
                     Event::Discarded
                 }
                 Action::FindChain(first) => {
-                    let event = self.find_chain(route, cursor_name, first).await?;
-                    has_searched |= event == Event::ChainFound;
-                    event
+                    search = Some(self.start_search("the cursor is missing"));
+                    self.find_chain(route, &mut scan, first).await?
                 }
                 Action::ReadOffsets => {
-                    tracing::warn!(
-                        stream,
-                        "the database does not know the cursor, reading the stream"
-                    );
-                    has_searched = true;
+                    search = Some(self.start_search("the database does not know the cursor"));
                     let info = get_stream(route).await?;
                     Event::Offsets(info.first_offset..info.next_offset)
                 }
@@ -265,93 +279,104 @@ impl<'a> Sender<'a> {
                     scan.next().await?.map_or(Event::EndOfStream, Event::Batch)
                 }
                 Action::ReadBatch => scan.next().await?.map_or(Event::EndOfStream, Event::Batch),
-                Action::Store(batch) => store(&shared.database, chain, batch).await?,
+                Action::Store(cursor, batches) => {
+                    self.store(chain, &cursor, &batches, search.as_mut())
+                        .await?
+                }
                 Action::Finish(result) => break result,
             };
             action = round.step(event);
         };
-        if has_searched && result.is_ok() {
-            tracing::info!(stream, "the database matches the stream again");
+
+        match (&result, search) {
+            (Ok(Outcome::Idle | Outcome::Sent { .. }), Some(search)) => {
+                log_end_of_search(stream, search.lost_count);
+            }
+            (Err(problem), Some(_)) if problem.reason == CURSOR_UNKNOWN => {
+                let delay = started_at.elapsed() * SEARCH_DELAY_FACTOR;
+                self.search_due_at =
+                    Instant::now() + delay.clamp(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX);
+            }
+            _ => {}
         }
-        if has_searched && result.as_ref().is_err_and(|it| it.reason == CURSOR_UNKNOWN) {
-            let delay = started_at.elapsed() * SEARCH_DELAY_FACTOR;
-            self.search_due_at = Instant::now() + delay.clamp(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX);
+        if let Ok(Outcome::Sent { .. }) = result {
+            self.poller.batch_sent();
+            self.take_over();
         }
-        result.map(Some)
+        result.map(Turn::Round)
     }
 
-    /// Works like [`Self::read_cursor`], but uses the last result for up to [`CURSORS_TTL`].
-    async fn recent_cursor(
+    fn role(&self) -> Role {
+        match &*self.poller.table.borrow() {
+            Table::Polled(polled) => polled.state.role,
+            Table::Unknown | Table::Empty => Role::Sender,
+        }
+    }
+
+    /// Makes this pusher the stream's sender, unless it is that already.
+    fn take_over(&self) {
+        if self.role() == Role::Standby {
+            self.shared.database.set_role(Role::Sender);
+            self.poller.claim();
+        }
+    }
+
+    fn start_search(&self, cause: &str) -> Search {
+        let stream = self.stream.as_str();
+        tracing::warn!(stream, cause, "the outbox is reading the stream");
+        self.poller.set_activity(Activity::Searching);
+        self.take_over();
+        Search {
+            was_sender: false,
+            log_due_at: Instant::now(),
+            lost_count: 0,
+        }
+    }
+
+    /// Returns how the turn ends if a pause or another pusher ends a search, which can take long.
+    async fn interrupt_search(
         &mut self,
         route: &Route,
-        name: Option<&str>,
-    ) -> Result<Option<String>, Problem> {
-        match &self.cursors {
-            Some(it) if it.name.as_deref() == name && it.read_at.elapsed() < CURSORS_TTL => {
-                Ok((!it.is_paused).then(|| it.value.clone()))
-            }
-            Some(_) | None => self.read_cursor(route, name).await,
+        search: &mut Search,
+    ) -> Result<Option<Turn>, Problem> {
+        match self.role() {
+            Role::Sender => search.was_sender = true,
+            Role::Standby if search.was_sender => return Ok(Some(Turn::Round(Outcome::Overtaken))),
+            Role::Standby => {}
         }
+        let position = self.target.position_to_send(route).await?;
+        Ok((position == Position::Paused).then_some(Turn::Paused))
     }
 
-    /// Returns the value of a cursor, which is empty if it is missing, or `None` during a pause.
-    async fn read_cursor(
-        &mut self,
-        route: &Route,
-        name: Option<&str>,
-    ) -> Result<Option<String>, Problem> {
-        self.cursors = None;
-        let read_at = Instant::now();
-        let listed = self.list_cursors(route).await?;
-        let is_paused = self.pause.is_some();
-        let own = listed.iter().find(|it| Some(it.name.as_str()) == name);
-        let value = own.map(|it| it.value.clone()).unwrap_or_default();
-        if !is_paused {
-            round::check_other_cursors(&value, &listed)?;
-        }
-        if name.is_some() {
-            self.poller.cursor.send_replace(Some(value.clone()));
-        }
-        self.cursors = Some(Cursors {
-            name: name.map(str::to_owned),
-            value: value.clone(),
-            is_paused,
-            read_at,
-        });
-        Ok((!is_paused).then_some(value))
-    }
-
-    /// Lists the stream's cursors, and updates `self.pause`. A pause that a recovery of the Writer has
-    /// lost is set again, so that only an administrator ends it.
-    async fn list_cursors(&mut self, route: &Route) -> Result<Vec<pb::Cursor>, Problem> {
-        let epoch_before = if self.pause.is_some() {
-            Some(get_stream(route).await?.epoch)
-        } else {
-            None
-        };
-        let listed = route.client.list_cursors(&route.stream).await?;
-        let pause = listed.iter().find(|it| it.name == PAUSE_CURSOR);
-        if pause.is_none() && self.pause.is_none() {
-            return Ok(listed);
-        }
-        let epoch = get_stream(route).await?.epoch;
-        self.pause = match (pause, self.pause.clone()) {
-            (Some(pause), _) => Some((pause.value.clone(), epoch_before.unwrap_or(epoch))),
-            (None, Some((value, seen_in))) if seen_in != epoch => {
-                let update = cursor_update(PAUSE_CURSOR, String::new(), value.clone());
-                let session = new_session(route);
-                let is_set = append_if(&session, route, update, Bytes::new()).await?;
-                Some((value, if is_set { epoch } else { seen_in }))
+    async fn store(
+        &self,
+        chain: Chain<'_>,
+        cursor: &str,
+        batches: &[SentBatch],
+        search: Option<&mut Search>,
+    ) -> Result<Event, Problem> {
+        let database = &self.shared.database;
+        sleep(database.budget_delay()).await;
+        let stored = database.store(chain, cursor, batches).await?;
+        if let Some(search) = search {
+            search.lost_count += stored.lost_count;
+            if Instant::now() >= search.log_due_at {
+                search.log_due_at = Instant::now() + PROGRESS_INTERVAL;
+                tracing::info!(
+                    stream = chain.stream,
+                    batch = batches.last().and_then(|it| batch::number(&it.name)),
+                    last_batch = batch::number(cursor),
+                    "the database is catching up with the stream"
+                );
             }
-            (None, _) => None,
-        };
-        Ok(listed)
+        }
+        let known_count = stored.known_count;
+        Ok(Event::Stored { known_count })
     }
 
     async fn append(
         &mut self,
         route: &Route,
-        chain: Chain<'_>,
         cursor: String,
         batch: PendingBatch,
     ) -> Result<Event, Problem> {
@@ -374,44 +399,25 @@ impl<'a> Sender<'a> {
             let message = "the pusher is short of memory; raise its limit if this persists";
             Refusal::new(Reason::ResourceExhausted, message)
         })?;
-        let rows = shared.database.rows(chain.stream, &batch).await?;
+        let rows = shared.database.rows(self.stream.as_str(), &batch).await?;
         if rows.is_empty() || rows.len() != batch.row_count {
             return Ok(Event::Overtaken);
         }
-        let records = batch.encode(chain.cursor_name, rows)?;
-        self.move_cursor(route, chain, cursor, batch.name, records)
+        let records = batch.encode(self.target.cursor_name(), rows)?;
+        self.target
+            .move_cursor(route, cursor, batch.name, records)
             .await
-    }
-
-    async fn move_cursor(
-        &mut self,
-        route: &Route,
-        chain: Chain<'_>,
-        base: String,
-        next: String,
-        records: Bytes,
-    ) -> Result<Event, Problem> {
-        let update = cursor_update(chain.cursor_name, base, next.clone());
-        let session = self.session.get_or_insert_with(|| new_session(route));
-        if !append_if(session, route, update, records).await? {
-            return Ok(Event::Overtaken);
-        }
-        if let Some(cursors) = &mut self.cursors {
-            cursors.value.clone_from(&next);
-        }
-        self.poller.cursor.send_replace(Some(next.clone()));
-        Ok(Event::Appended(next))
     }
 
     /// Looks for records of the chain that starts with `first`, unless the cursor exists by now.
     async fn find_chain(
         &mut self,
         route: &Route,
-        cursor_name: &str,
+        scan: &mut Scan<'_>,
         first: String,
     ) -> Result<Event, Problem> {
-        let missing = Some(String::new());
-        if self.read_cursor(route, Some(cursor_name)).await? != missing {
+        let missing = Position::At(String::new());
+        if self.target.read_position(route).await? != missing {
             return Ok(Event::Overtaken);
         }
         let info = get_stream(route).await?;
@@ -419,14 +425,13 @@ impl<'a> Sender<'a> {
         if info.has_lost_cursors {
             return Ok(Event::ChainNotFound(first));
         }
-        let mut scan = Scan::new(route, cursor_name, self.shared.host.read_budget());
         scan.open(info.first_offset)?;
         let mut is_found = false;
         while !is_found && let Some(batch) = scan.next().await? {
             is_found = is_same_chain(&batch.name, &first);
         }
         scan.close();
-        if self.read_cursor(route, Some(cursor_name)).await? != missing {
+        if self.target.read_position(route).await? != missing {
             return Ok(Event::Overtaken);
         }
         Ok(if is_found {
@@ -436,33 +441,25 @@ impl<'a> Sender<'a> {
         })
     }
 
-    fn has_overdue_expiry(&self) -> bool {
-        let table = self.poller.table.borrow();
-        table.as_ref().is_some_and(|it| it.needs_expiry) && Instant::now() >= self.expiry_due_at
+    /// Deletes some old rows, and returns whether more are due. A failure is only logged, because it need
+    /// not stop new rows.
+    async fn expire(&mut self, route: &Route) -> bool {
+        self.try_expire(route).await.unwrap_or_else(|problem| {
+            if self.expiry_errors.admit(problem.reason) {
+                tracing::warn!(
+                    stream = self.stream.as_str(),
+                    error = problem.message.as_str(),
+                    "cannot delete old rows of the outbox"
+                );
+            }
+            false
+        })
     }
 
-    /// Deletes some old rows. A failure is only logged, because it need not stop new ones.
-    async fn expire(&mut self, route: &Route, cursor_name: &str) {
-        let result = self.try_expire(route, cursor_name).await;
-        if result != Ok(true) {
-            self.expiry_due_at = Instant::now() + EXPIRY_INTERVAL;
-        }
-        if let Err(problem) = result
-            && self.expiry_errors.admit(problem.reason)
-        {
-            tracing::warn!(
-                stream = self.stream.as_str(),
-                error = problem.message.as_str(),
-                "cannot delete old rows of the outbox"
-            );
-        }
-    }
-
-    /// Returns whether more rows are due.
-    async fn try_expire(&mut self, route: &Route, cursor_name: &str) -> Result<bool, Problem> {
+    async fn try_expire(&mut self, route: &Route) -> Result<bool, Problem> {
         let mut info = get_stream(route).await?;
         if !self.archive.has_goal(&info) {
-            let Some(cursor) = self.read_cursor(route, Some(cursor_name)).await? else {
+            let Position::At(cursor) = self.target.read_position(route).await? else {
                 return Ok(false);
             };
             let after = get_stream(route).await?;
@@ -480,90 +477,52 @@ impl<'a> Sender<'a> {
         Ok(has_more)
     }
 
-    fn report(&mut self, result: &Result<Option<Outcome>, Problem>) {
+    /// Tells the poller, the status and the log how a turn has ended.
+    fn report(&mut self, result: &Result<Turn, Problem>) {
         let stream = self.stream.as_str();
-        let is_paused = self.cursors.as_ref().map(|it| it.is_paused);
-        let error = result.as_ref().err();
-        self.shared
-            .status
-            .set_sender(stream, is_paused, error.cloned());
-        let state = match result {
-            Ok(Some(_)) => Some(false),
-            Ok(None) => is_paused.filter(|it| *it),
-            Err(_) => None,
+        let (state, activity) = match result {
+            Ok(Turn::Paused) => (Announced::Paused, Activity::Unable),
+            Ok(Turn::NoDatabase) | Err(_) => (Announced::Nothing, Activity::Unable),
+            Ok(Turn::Waited | Turn::Expiring | Turn::Round(_)) => {
+                (Announced::Sending, Activity::Able)
+            }
         };
-        match error {
-            Some(problem) => self.errors.warn(Some(stream), problem),
-            None => self.errors.clear(),
+        if let Some(cursor) = self.target.last_value() {
+            self.poller.set_cursor(cursor);
         }
+        self.poller.set_activity(activity);
+
+        let warning = match &*self.poller.table.borrow() {
+            Table::Polled(polled) => polled.warning.clone(),
+            Table::Unknown | Table::Empty => None,
+        };
+        match (result, &warning) {
+            (Err(problem), _) => self.errors.warn(Some(stream), problem),
+            (Ok(_), Some(problem)) => self.errors.warn_while_sending(stream, problem),
+            (Ok(_), None) => self.errors.clear(),
+        }
+        let is_paused = self.target.is_paused();
+        let error = result.clone().err().or(warning);
+        self.shared.status.set_sender(stream, is_paused, error);
+
         match state {
-            Some(true) if state != self.logged_pause => {
-                tracing::info!(stream, "the outbox is paused");
-            }
-            Some(false) if state != self.logged_pause => {
-                tracing::info!(stream, "the outbox is sending");
-            }
-            Some(_) | None => {}
+            _ if state == self.announced => {}
+            Announced::Paused => tracing::info!(stream, "the outbox is paused"),
+            Announced::Sending => tracing::info!(stream, "the outbox is sending"),
+            Announced::Nothing => {}
         }
-        self.logged_pause = state;
+        self.announced = state;
     }
 }
 
-fn new_session(route: &Route) -> AppendSession {
-    let options = append::Options {
-        in_flight_max: 1,
-        // A refused batch waits in the database, where it takes no memory from other streams.
-        resend: false,
-        ..append::Options::default()
-    };
-    AppendSession::new(route.client.clone(), options)
-}
-
-fn cursor_update(name: &str, base: String, next: String) -> pb::CursorUpdate {
-    pb::CursorUpdate {
-        name: name.to_owned(),
-        base,
-        next,
-        ..pb::CursorUpdate::default()
-    }
-}
-
-/// Appends the records, if any, and moves the cursor. Returns `false` if it has another value.
-async fn append_if(
-    session: &AppendSession,
-    route: &Route,
-    update: pb::CursorUpdate,
-    records: Bytes,
-) -> Result<bool, Problem> {
-    let request = pb::AppendRequest {
-        stream: route.stream.clone(),
-        records,
-        cursor: Some(update),
-        ..pb::AppendRequest::default()
-    };
-    match session.append(request).await.await {
-        Ok(_) => Ok(true),
-        Err(refusal) if matches!(refusal.reason(), Reason::WrongCursor | Reason::Dropped) => {
-            Ok(false)
-        }
-        // If the effect is unknown, the next round learns it from the cursor.
-        Err(refusal) => Err(refusal.into()),
-    }
-}
-
-async fn get_stream(route: &Route) -> Result<pb::StreamInfo, Problem> {
-    let stream = route.stream.clone();
-    let info = route.client.get_stream(pb::GetStreamRequest { stream });
-    Ok(info.await?)
-}
-
-async fn store(database: &Database, chain: Chain<'_>, batch: SentBatch) -> Result<Event, Problem> {
-    for mark in database.store(chain, &batch).await? {
+fn log_end_of_search(stream: &str, lost_count: u64) {
+    tracing::info!(stream, "the database matches the stream again");
+    if lost_count > 0 {
         tracing::warn!(
-            stream = chain.stream,
-            mark = mark.as_str(),
-            "the database has lost the transaction of a record"
+            stream,
+            records = lost_count,
+            guide = "docs/guides/outbox.md#deal-with-lost-transactions",
+            "the database has lost the transactions of records, which pyramid_outbox_lost lists"
         );
     }
-    Ok(Event::Stored(batch.name))
 }

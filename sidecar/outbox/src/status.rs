@@ -28,6 +28,8 @@ struct Reports {
     backlogs: BTreeMap<String, Backlog>,
     poll_error: Option<Problem>,
     sql_warning: Option<String>,
+    /// The time until which the pusher counts as throttled.
+    throttled_until: Option<Instant>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -49,13 +51,16 @@ pub struct StreamStatus {
     pub error: Option<Problem>,
 }
 
-/// The rows that a stream lacks.
+/// How a stream differs from the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backlog {
-    /// Their number, which is counted up to 10,000.
+    /// The number of rows that the stream lacks, which is counted up to 10,000.
     pub rows: u64,
-    /// The time since the oldest was inserted, or zero if there is none.
+    /// The time since the oldest of these rows was inserted, or zero if there is none.
     pub oldest_age: Duration,
+    /// The number of the stream's records whose transactions the database has lost, and that nobody
+    /// has dealt with. It is counted up to 10,000.
+    pub lost_transactions: u64,
 }
 
 /// An error that keeps rows from being sent.
@@ -123,6 +128,17 @@ impl Status {
         self.0.lock().sql_warning.clone()
     }
 
+    /// Returns whether the pusher polls less often than usual, because its queries are expensive.
+    #[must_use]
+    pub fn is_throttled(&self) -> bool {
+        let until = self.0.lock().throttled_until;
+        until.is_some_and(|it| Instant::now() < it)
+    }
+
+    pub(crate) fn set_throttled_until(&self, until: Instant) {
+        self.0.lock().throttled_until = Some(until);
+    }
+
     /// Logs a new warning once, because a Pod without a subscription has no other status.
     pub(crate) fn set_sql_warning(&self, warning: Option<String>) {
         let mut reports = self.0.lock();
@@ -180,6 +196,21 @@ impl ProblemLog {
         }
     }
 
+    /// Logs a problem that does not stop the stream.
+    pub(crate) fn warn_while_sending(&mut self, stream: &str, problem: &Problem) {
+        let reason = problem.reason;
+        if self.admit(reason) {
+            let error = problem.message.as_str();
+            tracing::error!(
+                stream,
+                reason,
+                error,
+                guide = GUIDE,
+                "the outbox needs attention"
+            );
+        }
+    }
+
     /// Ends the current problem, so that the next one is logged.
     pub(crate) fn clear(&mut self) {
         self.last = None;
@@ -195,6 +226,7 @@ mod tests {
         let backlog = Backlog {
             rows: 1,
             oldest_age: Duration::from_secs(1),
+            lost_transactions: 0,
         };
         let stream = |name: &str, backlog, is_paused, error| StreamStatus {
             stream: name.to_owned(),

@@ -203,7 +203,10 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         HaltReason::EpochChanged { stored, safe }
         | HaltReason::OtherShardPastLoss { past: stored, safe } => {
             let change = match safe {
-                Some(_) => "undo their effects",
+                Some(_) => {
+                    "these offsets now hold other records, so undo the lost records from your own \
+                     data, or else replay the stream or restore a backup"
+                }
                 None => "if this is the right Writer, undo back to an OFFSET that both share",
             };
             (stored, by_hand(change), safe)
@@ -417,7 +420,9 @@ mod tests {
         assert_eq!(
             lost_from(4),
             "the application is at 9 (stream 8, epoch 1), but the Writer has lost records from \
-             offset 4 on; undo their effects (follow docs/guides/change-a-database.md), then run \
+             offset 4 on; these offsets now hold other records, so undo the lost records from your \
+             own data, or else replay the stream or restore a backup (follow \
+             docs/guides/change-a-database.md), then run \
              `pyramid sub move s --stream a --from 8:1:9 --to 8:2:5 --reason TEXT`; the move also \
              leaves out the trimmed records at offsets 4 to 5 (exclusive), so restore their data first"
         );

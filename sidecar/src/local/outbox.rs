@@ -16,14 +16,9 @@ const APPEND_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// Sends the outbox's rows until shortly after `stop` is cancelled.
 pub(crate) async fn send(service: LocalService, config: Config, stop: CancellationToken) {
-    let Config {
-        streams,
-        source,
-        sql_revisions,
-    } = config;
     let status = service.board.outbox().clone();
     let host = Arc::new(OutboxHost(service));
-    pyramid_outbox::run(host, source, sql_revisions, streams, status, stop).await;
+    pyramid_outbox::run(host, config, status, stop).await;
 }
 
 struct OutboxHost(LocalService);

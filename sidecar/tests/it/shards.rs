@@ -451,7 +451,8 @@ async fn no_shard_enters_the_new_epoch_until_all_are_moved() {
     append(&writer, 2);
     let before = database(&application);
     let _pusher = TestPusher::start(&writer, &application).await;
-    let advice = "affected shards: 1, 2, 3; undo their effects (follow \
+    let advice = "affected shards: 1, 2, 3; these offsets now hold other records, so undo the lost \
+                  records from your own data, or else replay the stream or restore a backup (follow \
                   docs/guides/change-a-database.md), then run `pyramid sub move s \
                   --stream a --from 1:1:24 --through 24 --to 1:2:16 --reason TEXT`";
     for cursor in SHARDS {

@@ -608,7 +608,10 @@ impl StartupContext<'_> {
             pod: "dev".to_owned(),
             local: None,
             kafka: None,
-            outbox: args.plan.outbox.to_config()?,
+            outbox: args.plan.outbox.to_config()?.map(|it| outbox::Config {
+                lets_database_be_dropped: true,
+                ..it
+            }),
             ops: None,
             readiness: Readiness::Local,
             store_dir: store.directory.clone(),

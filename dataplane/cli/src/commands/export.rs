@@ -254,7 +254,8 @@ async fn salvage(
         opened.map_err(explain_error)
     })
     .await?;
-    let mut printer = ExportPrinter::start(name, salvage.offsets(), output)?;
+    let stream_id = salvage.stream_id().get();
+    let mut printer = ExportPrinter::start(name, stream_id, salvage.offsets(), output)?;
     until_interrupted(Box::pin(
         salvage.export(allow_loss, |batch: &Batch| printer.batch(batch)),
     ))
@@ -315,7 +316,7 @@ async fn export(
     };
     let first = found.first_offset;
     let next = found.next_offset;
-    let mut printer = ExportPrinter::start(name, first..next, output)?;
+    let mut printer = ExportPrinter::start(name, found.stream_id.get(), first..next, output)?;
     until_interrupted(Box::pin(
         recovery.export(name, |batch: &Batch| printer.batch(batch)),
     ))

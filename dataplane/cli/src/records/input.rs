@@ -76,6 +76,8 @@ pub(crate) struct LineRules {
     pub(crate) needs_newline: bool,
     /// The field of each JSON value that is the key of its record.
     pub(crate) key_field: Option<String>,
+    /// The id of the stream into which an export is imported.
+    pub(crate) target_id: Option<u64>,
 }
 
 /// The record that one line stands for.
@@ -248,6 +250,7 @@ impl LineRules {
             len_max,
             needs_newline: false,
             key_field: None,
+            target_id: None,
         }
     }
 
@@ -372,9 +375,9 @@ impl<R: Read> LineSplitter<R> {
         let input = BufReader::with_capacity(BLOCK_LEN, input);
         Self {
             input,
+            export: ExportChecker::new(rules.target_id),
             rules,
             number: 0,
-            export: ExportChecker::default(),
             unfinished: None,
         }
     }
@@ -402,7 +405,7 @@ impl<R: Read> LineSplitter<R> {
         (lines, None)
     }
 
-    /// Returns the record of a line, or `None` for a marker of an export.
+    /// Returns the record of a line, or `None` for a marker of an export or a record that is left out.
     fn parse(&mut self, line: Bytes) -> anyhow::Result<Option<InputLine>> {
         if self.rules.format != LineFormat::Records {
             ensure!(
@@ -412,7 +415,7 @@ impl<R: Read> LineSplitter<R> {
             return self.rules.parse_line(self.number, line).map(Some);
         }
         let error = match self.rules.parse_line(self.number, line.clone()) {
-            Ok(record) => return self.export.record().map(|()| Some(record)),
+            Ok(record) => return Ok(self.export.record(&record.headers)?.then_some(record)),
             Err(error) => error,
         };
         match serde_json::from_slice::<Marker>(&line) {

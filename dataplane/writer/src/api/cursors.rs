@@ -15,8 +15,8 @@ use pyramid_protocol::pb::v1::change_cursors_request::Change as RequestedChange;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{SpiffeId, StreamId};
 use pyramid_state::{
-    AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, CursorRefusal, State, Tenant,
-    cursor_move,
+    AppendOutcome, AppendPosition, AppendRefusal, ControlOutcome, CursorRefusal, State, Stream,
+    Tenant, cursor_move,
 };
 
 use crate::api::streams::{charge_command, parse_name, resolve, unexpected_outcome};
@@ -224,9 +224,16 @@ pub(super) async fn change(
 ) -> Result<pb::ChangeCursorsResponse, Refusal> {
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
-    let stream_id = resolve(member, caller, Permission::Manage, &name, None)?
-        .id
-        .get();
+    let stream = resolve(member, caller, Permission::Manage, &name, None).or_else(|refusal| {
+        // An owner can give its cursor any value, so removing it needs no further permission.
+        let stream = resolve(member, caller, Permission::Append, &name, None).ok();
+        let removes_own = |stream: &Arc<Stream>| match &request.change {
+            Some(RequestedChange::Remove(cursor)) => stream.cursors.owns(caller.identity(), cursor),
+            _ => false,
+        };
+        stream.filter(removes_own).ok_or(refusal)
+    })?;
+    let stream_id = stream.id.get();
     let change = parse_change(caller, request.change)?;
     charge_command(member, caller)?;
     let command = stored::ChangeCursors {

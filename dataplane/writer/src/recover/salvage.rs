@@ -90,6 +90,12 @@ impl Salvage {
         })
     }
 
+    /// Returns the id of the stream.
+    #[must_use]
+    pub fn stream_id(&self) -> StreamId {
+        self.plan.id
+    }
+
     /// Returns the offsets up to the last record that any object shows.
     #[must_use]
     pub fn offsets(&self) -> Range<Offset> {

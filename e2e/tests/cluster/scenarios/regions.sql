@@ -21,7 +21,8 @@ BEGIN
 END $$;
 
 -- The outbox forms a batch only after the Writer has acknowledged the previous one.
-CREATE VIEW acknowledged AS SELECT * FROM pyramid_outbox WHERE batch < (SELECT max(number) FROM pyramid_outbox_batches);
+CREATE VIEW acknowledged AS
+SELECT unnest(marks) FROM pyramid_outbox_batches WHERE number < (SELECT max(number) FROM pyramid_outbox_batches);
 
 -- Returns the consumers that have too few of the first orders.
 CREATE FUNCTION consumers_behind(orders integer) RETURNS SETOF integer LANGUAGE sql AS $$

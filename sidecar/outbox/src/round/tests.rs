@@ -1,5 +1,5 @@
 //! Runs the rounds of several senders against a model of the databases and the stream, with faults
-//! between any two steps. The model's database has the rules of `outbox.sql`.
+//! between any two steps. The model's database has the rules of `sql/send.sql`.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,6 +10,7 @@ use pyramid_protocol::records;
 use super::*;
 use crate::batch::tests::uuid;
 use crate::batch::{Decoder, Row};
+use crate::duty::{TableState, has_work};
 use crate::expiry::ArchiveTracker;
 
 const SENDERS: usize = 3;
@@ -101,9 +102,10 @@ impl Tables {
         }
     }
 
-    fn store(&mut self, batch: &SentBatch) {
+    /// Returns whether the chain has the batch afterwards.
+    fn store(&mut self, batch: &SentBatch) -> bool {
         let Some(base) = self.number(&batch.base) else {
-            return;
+            return false;
         };
         if self.number(&batch.name).is_none() {
             self.cut(base);
@@ -114,12 +116,14 @@ impl Tables {
                 }
             }
         }
+        true
     }
 
     fn find_successor(&mut self, cursor: &str, random: &str) -> Successor {
         let Some(number) = self.number(cursor) else {
             let oldest = batch::number(&self.batches[0].0).unwrap();
-            return Successor::UnknownCursor { oldest };
+            let last = oldest + self.batches.len() as u64 - 1;
+            return Successor::UnknownCursor { oldest, last };
         };
         let (base, _) = self.batch(number).unwrap();
         let row_count = self.marks(Some(number + 1)).len();
@@ -131,13 +135,18 @@ impl Tables {
                 return Successor::Changed { name, base };
             }
         } else {
-            let marks: BTreeSet<_> = self.marks(None).into_iter().take(BATCH_ROWS_MAX).collect();
+            let marks: Vec<_> = self.marks(None).into_iter().take(BATCH_ROWS_MAX).collect();
             if marks.is_empty() {
                 return Successor::Nothing;
             }
             let name = format!("{}:{random}", number + 1);
             let base = base.clone();
-            self.store(&SentBatch { name, base, marks });
+            self.store(&SentBatch {
+                name,
+                base,
+                marks,
+                first_offset: 0,
+            });
         }
         let (name, row_count) = self.batch(number + 1).unwrap();
         Successor::Batch(PendingBatch {
@@ -146,6 +155,7 @@ impl Tables {
             row_count,
             bytes: 0,
             first_mark: String::new(),
+            has_more: true,
         })
     }
 
@@ -215,6 +225,8 @@ struct Process {
     round: Round,
     action: Action,
     unread: VecDeque<SentBatch>,
+    /// The value to which the round has moved the cursor.
+    moved_to: String,
     /// The index of its database in [`Model::servers`].
     server: usize,
 }
@@ -225,6 +237,7 @@ impl Process {
             round: Round::new(true),
             action: Action::ReadCursor,
             unread: VecDeque::new(),
+            moved_to: String::new(),
             server,
         }
     }
@@ -240,6 +253,7 @@ struct Model {
     archive: ArchiveTracker,
     last_random: usize,
     records_read: usize,
+    store_calls: usize,
 }
 
 impl Model {
@@ -258,6 +272,7 @@ impl Model {
             archive: ArchiveTracker::default(),
             last_random: 0,
             records_read: 0,
+            store_calls: 0,
         }
     }
 
@@ -380,7 +395,7 @@ impl Model {
             Action::Append(cursor, batch) => {
                 let append = self.encode(sender, cursor, &batch);
                 if append.is_some_and(|it| self.stream.append(it)) {
-                    Event::Appended(batch.name)
+                    Event::Appended
                 } else {
                     Event::Overtaken
                 }
@@ -388,11 +403,11 @@ impl Model {
             Action::MoveCursor(base, next) => {
                 let append = Append {
                     base,
-                    next: next.clone(),
+                    next,
                     records: Vec::new(),
                 };
                 if self.stream.append(append) {
-                    Event::Appended(next)
+                    Event::Appended
                 } else {
                     Event::Overtaken
                 }
@@ -419,34 +434,45 @@ impl Model {
                 let mut decoder = Decoder::new(CURSOR_NAME);
                 let records: Vec<_> = self.stream.records().skip(offset).collect();
                 self.records_read += records.len();
-                let batches = records.into_iter().filter_map(|it| decoder.push(it));
+                let batches = records.into_iter().filter_map(|it| decoder.push(0, it));
                 self.senders[sender].unread = batches.collect();
                 read(&mut self.senders[sender])
             }
             Action::ReadBatch => read(&mut self.senders[sender]),
-            Action::Store(batch) => {
-                self.servers[server].store(&batch);
-                Event::Stored(batch.name)
+            Action::Store(_, batches) => {
+                self.store_calls += 1;
+                let tables = &mut self.servers[server];
+                let known_count = batches.iter().filter(|it| tables.store(it)).count();
+                Event::Stored { known_count }
             }
             Action::Finish(result) => {
                 let mut process = Process::new(server);
-                if let Ok(Outcome::Sent(cursor)) = &result {
-                    process.action = process.round.step(Event::Cursor(cursor.clone()));
+                if let Ok(Outcome::Sent { .. }) = result {
+                    let cursor = take(&mut self.senders[sender].moved_to);
+                    process.action = process.round.step(Event::Cursor(cursor));
                 }
                 self.senders[sender] = process;
                 return Some(result);
             }
         };
         let process = &mut self.senders[sender];
+        if event == Event::Appended {
+            process.moved_to = self.stream.cursor();
+        }
         process.action = process.round.step(event);
         None
     }
 
     fn has_work(&self) -> bool {
         let primary = &self.servers[0];
-        let last_batch = primary.batches.last().map(|(name, _)| name.as_str());
-        let has_waiting_rows = !primary.marks(None).is_empty();
-        has_work(&self.stream.cursor(), last_batch, has_waiting_rows)
+        let last_batch = primary.batches.last().map(|(name, _)| name.clone());
+        let table = TableState {
+            is_at_start: last_batch.as_deref().and_then(batch::number) == Some(0),
+            last_batch,
+            has_waiting_rows: !primary.marks(None).is_empty(),
+            ..TableState::default()
+        };
+        has_work(&self.stream.cursor(), &table)
     }
 
     /// Runs one sender without faults, for as long as a poll would show work.
@@ -555,19 +581,13 @@ fn removed_cursor_repeats_nothing() {
 }
 
 #[test]
-fn cursor_must_not_lag_another_of_its_chain() {
-    let own = format!("5:{}", uuid(1));
-    for (value, is_accepted) in [
-        (own.clone(), true),
-        (format!("6:{}", uuid(2)), false),
-        (format!("6:{}", uuid(2).replacen('0', "f", 1)), true),
-        ("1200".to_owned(), true),
-    ] {
-        let other = Cursor {
-            value,
-            ..Cursor::default()
-        };
-        assert_eq!(check_other_cursors(&own, &[other]).is_ok(), is_accepted);
+fn lost_batches_are_stored_in_groups() {
+    for (lost_batches, expected_calls) in [(GROUP_BATCHES_MAX, 1), (GROUP_BATCHES_MAX + 1, 2)] {
+        let mut model = Model::new();
+        model.send(BATCH_ROWS_MAX * lost_batches);
+        model.apply(Incident::FailOver(0));
+        model.send(1);
+        assert_eq!(model.store_calls, expected_calls);
     }
 }
 
@@ -582,8 +602,12 @@ fn stream_is_not_read_if_that_cannot_help() {
         (name(6), false, CURSOR_UNKNOWN),
     ] {
         let mut round = Round::new(may_search);
-        round.step(Event::Cursor(cursor));
-        let action = round.step(Event::Successor(Successor::UnknownCursor { oldest: 5 }));
+        let mut action = Action::ReadCursor;
+        while action == Action::ReadCursor {
+            round.step(Event::Cursor(cursor.clone()));
+            let unknown = Successor::UnknownCursor { oldest: 5, last: 5 };
+            action = round.step(Event::Successor(unknown));
+        }
         assert!(
             matches!(&action, Action::Finish(Err(it)) if it.reason == reason),
             "{action:?}"

@@ -61,9 +61,9 @@ impl<'a> Scan<'a> {
             match reader.next().await {
                 Some(Ok(ReadEvent::Batches(item))) => {
                     for record in item.batches.iter().flat_map(Batch::iter) {
-                        let (_, record) = record
+                        let (offset, record) = record
                             .map_err(|error| Refusal::new(Reason::Damaged, error.to_string()))?;
-                        self.found.extend(self.decoder.push(&record));
+                        self.found.extend(self.decoder.push(offset.get(), &record));
                     }
                 }
                 Some(Ok(

@@ -42,7 +42,7 @@ pub(super) async fn export(
         ..Options::from_position(name.clone(), start)
     };
     let mut reader = Reader::new(client, options);
-    let mut printer = ExportPrinter::start(name.as_str(), first..next, output)?;
+    let mut printer = ExportPrinter::start(name.as_str(), info.stream_id, first..next, output)?;
     while !printer.has_all_records() {
         let event = reader.next().await.context("the read ended early")?;
         if let ReadEvent::Batches(read) = event.map_err(|error| read_error(&name, access, error))? {

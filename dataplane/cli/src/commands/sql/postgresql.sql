@@ -13,29 +13,35 @@
 --
 --   SELECT pyramid_publish('orders', key => 'customer-4711', value => 'tea');
 --
--- If the application or the outbox's pusher has another role:
+-- If the application or the outbox's pusher has another role than the migration:
 --
 --   GRANT SELECT, INSERT, UPDATE ON pyramid_positions TO application;
---   GRANT INSERT ON pyramid_outbox TO application;
---   GRANT SELECT, INSERT, UPDATE, DELETE ON pyramid_outbox, pyramid_outbox_batches TO pusher;
---   GRANT SELECT ON pyramid_outbox_settings TO pusher;
+--   GRANT SELECT, INSERT, UPDATE, DELETE ON pyramid_outbox, pyramid_outbox_queue, pyramid_outbox_batches,
+--     pyramid_outbox_streams, pyramid_outbox_lost, pyramid_outbox_settings TO application, pusher;
+--   GRANT ALL ON SEQUENCE pyramid_outbox_id_seq TO application, pusher;
 --
 -- See docs/reference/sql.md and docs/guides/outbox.md.
 
 DO $migration$
 DECLARE
     own_revision CONSTANT integer := 1;
-    own_schema CONSTANT text := quote_ident(current_schema());
+    own_schema CONSTANT text := pg_catalog.quote_ident(pg_catalog.current_schema());
+    search_path CONSTANT text := pg_catalog.current_setting('search_path');
     installed_revision integer;
     other_table record;
     has_lost_positions boolean := false;
 BEGIN
 
+-- The outbox's functions have the schema's name in their text.
+IF translate(own_schema, chr(36) || chr(39) || chr(92), '') <> own_schema THEN
+    RAISE invalid_schema_name USING MESSAGE = 'the name of Pyramid''s schema must have no dollar sign, apostrophe or backslash';
+END IF;
+
 -- This is one statement with a lock, so several Pods can apply it at once.
 PERFORM pg_advisory_xact_lock(hashtextextended('pyramid migration', 0));
 
 -- Empty tables mean that nothing was applied or published, so they must never take the place of others.
-SELECT relname, quote_ident(nspname) AS schema INTO other_table
+SELECT relname, pg_catalog.quote_ident(nspname) AS schema INTO other_table
 FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
 WHERE pg_class.oid IN (to_regclass('pyramid_positions'), to_regclass('pyramid_outbox')) AND nspname <> current_schema()
 ORDER BY relname DESC;
@@ -99,18 +105,20 @@ EXECUTE 'CREATE OR REPLACE FUNCTION pyramid_revision() RETURNS integer STABLE LA
 
 -- Creates a table. If the table exists, it must have the columns and the primary key of `definition`.
 -- Only this migration uses the function, and drops it at its end.
-CREATE FUNCTION pyramid_create_table(table_name text, definition text) RETURNS void LANGUAGE plpgsql AS $$
+CREATE FUNCTION pyramid_create_table(table_name text, definition text) RETURNS void
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-    existing CONSTANT regclass := to_regclass(table_name);
+    schema CONSTANT text := current_setting('pyramid.migration_schema');
+    existing CONSTANT regclass := to_regclass(schema || '.' || table_name);
     differences text;
     empty_tables text;
 BEGIN
     IF existing IS NULL THEN
-        EXECUTE 'CREATE TABLE ' || table_name || definition;
+        EXECUTE 'CREATE TABLE ' || schema || '.' || table_name || definition;
         RETURN;
     END IF;
 
-    EXECUTE 'CREATE TABLE pyramid_expected_table' || definition;
+    EXECUTE 'CREATE TABLE ' || schema || '.pyramid_expected_table' || definition;
     WITH part (relation, name, shape) AS NOT MATERIALIZED (
         SELECT attrelid, 'the column ' || attname, concat_ws(' ', atttypid, atttypmod, attcollation, attnotnull, atthasdef, attidentity)
         FROM pg_attribute WHERE attnum > 0
@@ -118,17 +126,17 @@ BEGIN
         SELECT conrelid, 'the primary key', pg_get_constraintdef(oid) FROM pg_constraint WHERE contype = 'p'
     )
     SELECT string_agg(name, ', ' ORDER BY name) INTO differences FROM (
-        SELECT name, shape FROM part WHERE relation = to_regclass('pyramid_expected_table')
+        SELECT name, shape FROM part WHERE relation = to_regclass(schema || '.pyramid_expected_table')
         EXCEPT SELECT name, shape FROM part WHERE relation = existing
     ) AS missing;
-    DROP TABLE pyramid_expected_table;
+    EXECUTE 'DROP TABLE ' || schema || '.pyramid_expected_table';
     IF differences IS NULL THEN
         RETURN;
     END IF;
 
     -- The tool has probably created the other empty tables too, unless they have Pyramid's trigger.
     SELECT string_agg(relname, ', ' ORDER BY relname) INTO empty_tables FROM pg_class
-    WHERE relname ~ '^pyramid_(positions|outbox)' AND relkind = 'r' AND pg_table_is_visible(oid) AND pg_relation_size(oid) = 0
+    WHERE relname ~ '^pyramid_(positions|outbox)' AND relkind = 'r' AND relnamespace = schema::regnamespace AND pg_relation_size(oid) = 0
         AND (oid = existing OR NOT relhastriggers);
     RAISE invalid_table_definition USING MESSAGE =
         table_name || ' differs from Pyramid''s table in ' || differences || '. A tool may have created it, as Rails does '
@@ -138,9 +146,19 @@ BEGIN
         || ', and apply this file again';
 END $$;
 
+PERFORM set_config('pyramid.migration_schema', own_schema, true);
+
 -- include: positions
 
+-- The outbox names its own objects with their schema, and finds all others only in pg_catalog.
+-- A role that can create objects in the schema therefore cannot overload what the outbox calls.
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+EXECUTE replace($outbox$ DO $statements$ BEGIN
+
 -- include: outbox
+
+END $statements$ $outbox$, '@schema@', own_schema);
+PERFORM set_config('search_path', search_path, true);
 
 DROP FUNCTION pyramid_create_table;
 

@@ -59,7 +59,8 @@ left for the next run. Each input needs its own producer name. The Writer may ev
 that has been idle for a day. A repeated run then fails, and appends nothing.
 
 With --import, a truncated export fails, and sets no cursors. Setting them needs the same
-permission as `pyramid stream cursor set`. After any failure, repeat the command.
+permission as `pyramid stream cursor set`. After any failure, repeat the command. An import into
+the exported stream itself leaves out the records of an outbox, because the outbox resends them.
 
 With --unchanged-since or --cursor, the whole input is one append of at most 4,096 records and
 2 MiB, which is written completely or not at all. A cursor also moves if the input is empty, so do
@@ -169,8 +170,13 @@ pub(super) async fn run(
         print_notice("reading one record per line; press Ctrl-D to finish");
     }
     let rules = LineRules::new(format, template.value_len_max());
+    let mut target_id = None;
+    if import {
+        target_id = Some(get_stream(&client, &name, access).await?.stream_id);
+    }
     let rules = LineRules {
         needs_newline: producer.is_some() && !import,
+        target_id,
         key_field,
         ..rules
     };

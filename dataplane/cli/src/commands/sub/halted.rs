@@ -26,8 +26,10 @@ Examples:
 
 After a recovery, an application may have applied records that the Writer has lost. APPLIED-TOO-MUCH
 shows their offsets, for all shards and Pods together. Undo their effects first, because a producer
-may append them again; see docs/guides/change-a-database.md. Then --move lets the application
-continue at the first of these offsets. An at-least-once subscription continues there by itself.
+may append them again. These offsets now hold other records, so do not read them to undo anything.
+Unless your rows store offsets, replay the stream or restore a backup instead, which needs no move;
+see docs/guides/change-a-database.md. After an undo, --move lets the application continue at the
+first of these offsets. An at-least-once subscription continues there by itself.
 
 Like `pyramid sub move`, it removes each move once the application has continued, and leaves it in
 place after 60 s without progress. It also removes the moves that an earlier failover has left.

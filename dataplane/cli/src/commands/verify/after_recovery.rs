@@ -129,7 +129,11 @@ async fn consumers(backend: BackendArgs, names: &[String]) -> Step {
     };
     match find_halts(backend, names).await {
         Ok((halted, _)) if !halted.is_empty() => {
-            let next = format!("run `{command}`, undo the records that it lists, and add --move");
+            let next = format!(
+                "run `{command}`, undo the lost records that it lists, and add --move; their offsets \
+                 now hold other records, so replay the stream or restore a backup unless your data \
+                 shows what to undo"
+            );
             let message = format!("{} halted", count(&halted));
             Step::new(subject, StepState::Open, message, &next).with_details(halted)
         }

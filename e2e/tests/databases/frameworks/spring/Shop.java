@@ -72,13 +72,14 @@ class ShopController {
         cart.items().forEach(item -> orders.order(cart.id(), item));
     }
 
-    /** Only the flush in `publish` locks the row in time. The pause lets other requests overtake this one. */
+    /** JPA locks the row only at the commit, after the call. The pause lets other requests overtake this one. */
     @PostMapping("/order-without-lock")
     @Transactional
     public void orderWithoutLock(@RequestBody Cart cart) throws InterruptedException {
         var item = cart.items().get(0);
-        entityManager.find(Customer.class, cart.id()).setLastItem(item);
+        var customer = entityManager.find(Customer.class, cart.id());
         outbox.publish("orders", "customer-" + cart.id(), item);
+        customer.setLastItem(item);
         Thread.sleep((long) (20 * Math.random()));
     }
 

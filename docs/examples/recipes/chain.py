@@ -1,0 +1,72 @@
+"""Two services of a chain, which stay exact when a database goes back.
+
+`chain.py billing` consumes `orders`, and publishes an invoice for each order to `invoices`.
+`chain.py accounting` consumes `invoices`, and ignores those that billing has published again.
+Each has its own PostgreSQL database. First apply the migration: pyramid sql postgresql | psql "$DATABASE_URL"
+"""
+
+import json
+import os
+import sys
+from uuid import NAMESPACE_URL, uuid5
+
+import uvicorn
+from fastapi import FastAPI, Header
+from psycopg.types.json import Jsonb
+from psycopg_pool import ConnectionPool
+
+TABLES = """CREATE TABLE IF NOT EXISTS handled_events (id text PRIMARY KEY, handled_at timestamptz NOT NULL DEFAULT now());
+            CREATE TABLE IF NOT EXISTS invoices (customer text NOT NULL, cents bigint NOT NULL,
+                                                 id uuid PRIMARY KEY DEFAULT gen_random_uuid(), added_at timestamptz DEFAULT clock_timestamp())"""
+# These options notice a database that has gone silent, and work with every version of PgBouncer.
+CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
+              "prepare_threshold": None}
+
+pool = ConnectionPool(os.environ["DATABASE_URL"], kwargs=CONNECTION, max_size=36, open=True)
+with pool.connection() as db:
+    db.execute("SELECT pg_advisory_xact_lock(hashtext('create tables'))")  # Pods can start at the same time.
+    db.execute(TABLES)
+
+
+def event_id(record):
+    """Returns an id that stays the same if the record is delivered, sent or published again."""
+    headers = {it["name"]: it.get("value") for it in record.get("headers", [])}
+    return headers.get("event-id") or headers.get("outbox-mark") or f"{record['offset']}@{record['time_ms']}"
+
+
+def publish(db, cause, name, stream, key, value):
+    """Publishes an output of the record `cause`. Each output of one record needs its own `name`."""
+    headers = {"event-id": str(uuid5(NAMESPACE_URL, f"{name}/{event_id(cause)}"))}
+    db.execute("SELECT pyramid_publish(%s, key => %s, value => %s, headers => %s)", [stream, key, Jsonb(value), Jsonb(headers)])
+
+
+def is_new(db, record):
+    """Notes the record in the push's transaction, and returns False if it is a repeat."""
+    return db.execute("INSERT INTO handled_events VALUES (%s) ON CONFLICT DO NOTHING", [event_id(record)]).rowcount == 1
+
+
+def accounting(db, record):
+    invoice = json.loads(record["value"])
+    db.execute("INSERT INTO invoices VALUES (%s, %s)", [invoice["customer"], invoice["cents"]])
+
+
+def billing(db, record):
+    order = json.loads(record["value"])
+    invoice = {"customer": order["customer"], "cents": order["cents"]}
+    db.execute("INSERT INTO invoices VALUES (%(customer)s, %(cents)s)", invoice)
+    publish(db, record, "invoice", "invoices", record.get("key"), invoice)
+
+
+apply_record = {"billing": billing, "accounting": accounting}[sys.argv[1]]
+pushes = FastAPI()  # This is only for the pusher. Serve your public API on another port.
+
+@pushes.post("/")
+def handle(push: dict, pyramid_ticket: str = Header()):
+    with pool.connection() as db, db.transaction():
+        if db.execute("SELECT pyramid_begin(%s)", [pyramid_ticket]).fetchone()[0]:
+            for record in push["records"]:
+                if is_new(db, record):
+                    apply_record(db, record)
+        return db.execute("SELECT pyramid_finish()").fetchone()[0]
+
+uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

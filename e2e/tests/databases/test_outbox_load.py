@@ -1,0 +1,166 @@
+"""What the outbox costs its database, in buffers, calls and WAL bytes."""
+
+import json
+import re
+import time
+
+import httpx
+
+from fixtures import PostgreSQLDatabase
+from outbox import DatabaseTest, OutboxTest, from_guide
+
+FILL = "INSERT INTO pyramid_outbox (stream, key, value) SELECT %s, 'ann', convert_to(repeat('x', 200), 'UTF8') FROM generate_series(1, %s)"
+LAST_BATCH = "coalesce((SELECT name FROM pyramid_outbox_last_batch('orders')), '')"
+NEXT_BATCH = f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), 7, 0, {LAST_BATCH})"
+CALLS = {
+    "next_batch": NEXT_BATCH,
+    "records": f"pyramid_outbox_records('orders', {LAST_BATCH}, 1000000)",
+    "poll": f"pyramid_outbox_poll('{{orders}}', ARRAY[{LAST_BATCH}], true)",
+    "expire": f"pyramid_outbox_expire('orders', {LAST_BATCH})",
+}
+
+
+class Functions(DatabaseTest):
+    """Calls the functions as a pusher does, on one connection, whose plans are from the time of empty tables."""
+
+    def setUp(self):
+        super().setUp()
+        self.connection = self.enterContext(self.db.connect())
+        self.connection.execute("ANALYZE")
+
+    def send(self, rows, batch_rows=1000):
+        for _ in range(rows // batch_rows):
+            self.connection.execute(FILL, ["orders", batch_rows])
+            self.connection.execute(f"SELECT * FROM {NEXT_BATCH}")
+
+    def buffers(self):
+        """Returns the buffers that each call reads to send one row."""
+        for _ in range(4):
+            self.connection.execute(FILL, ["orders", 1])
+            plans = {name: self.connection.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) SELECT * FROM {call}").fetchone()[0][0]["Plan"]
+                     for name, call in CALLS.items()}
+        return {name: plan["Shared Hit Blocks"] + plan["Shared Read Blocks"] for name, plan in plans.items()}
+
+    def assert_as_cheap_as(self, usual):
+        for name, count in self.buffers().items():
+            self.assertLess(count, 2 * usual[name] + 20, f"{name}, with {usual}")
+
+    def test_old_snapshot_makes_no_call_expensive(self):
+        self.connection.execute("UPDATE pyramid_outbox_settings SET retention = '0'")
+        usual = self.buffers()
+        reader = self.enterContext(self.db.connect())
+        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT 1")
+        self.send(50_000)
+        self.send(5000, batch_rows=1)
+        while self.connection.execute(f"SELECT has_more FROM {CALLS['expire']}").fetchone()[0]:
+            pass
+        self.assert_as_cheap_as(usual)
+
+    def test_kept_rows_and_other_streams_make_no_call_expensive(self):
+        usual = self.buffers()
+        self.send(20_000)
+        self.send(2000, batch_rows=1)
+        self.connection.execute(FILL, ["other", 50_000])
+        # A poll counts up to 10,000 rows of the other stream.
+        self.assert_as_cheap_as(usual | {"poll": usual["poll"] + 10_000 // 20})
+        self.connection.execute("ANALYZE")
+        self.assert_as_cheap_as(usual | {"poll": usual["poll"] + 10_000 // 20})
+
+    def test_record_writes_at_most_four_times_the_wal_of_an_insert(self):
+        def wal_bytes(write):
+            admin.query("CHECKPOINT")
+            start = self.db.value("SELECT pg_current_wal_insert_lsn()::text")
+            for _ in range(1000):
+                write()
+            return self.db.value("SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", [start])
+
+        admin = PostgreSQLDatabase(self.server, "shop", role="postgres")
+        self.connection.execute("SET synchronous_commit = off; CREATE TABLE plain (id bigserial PRIMARY KEY, stream text, key text, value text)")
+        self.send(100_000)
+        admin.query("VACUUM")
+        plain = wal_bytes(lambda: self.connection.execute("INSERT INTO plain (stream, key, value) VALUES ('orders', 'ann', repeat('x', 200))"))
+        # Each record has a batch of its own, which is the most expensive case.
+        self.assertLess(wal_bytes(lambda: self.send(1, batch_rows=1)), 4 * plain)
+        self.assertEqual(self.db.value("SELECT count(*) FROM pyramid_outbox WHERE xmax <> 0"), 0, "sending has rewritten a row")
+
+
+class Pods(OutboxTest):
+    def setUp(self):
+        super().setUp()
+        self.server.admin.run_script("ALTER SYSTEM SET log_line_prefix = '%p '; SELECT pg_reload_conf(); ALTER ROLE app SET log_statement = 'all'")
+
+    def calls(self, function):
+        """Returns the process id of each call that a pusher has made."""
+        return re.findall(rf"(?m)^(\d+) LOG:  statement: SET .*pyramid_outbox_{function}\(", (self.directory / "log").read_text())
+
+    def sender(self):
+        return self.db.value("SELECT (SELECT sender FROM pyramid_outbox_streams)")
+
+    def start_sender(self):
+        before = self.sender()
+        pusher = self.start_pusher()
+        self.until("the new Pod is the sender", lambda: self.sender() not in [before, None])
+        return pusher
+
+    def test_standbys_poll_rarely_and_leave_the_work_to_the_sender(self):
+        for _ in range(5):
+            self.start_sender()
+        self.until("the earlier Pods stand by", lambda: max(map((last := self.calls("poll")[-30:]).count, last), default=0) > 20)
+        start, first = time.monotonic(), len(self.calls("poll"))
+        for number in range(20):
+            self.publish(str(number))
+            self.wait_for_records(number + 1)
+        polls, seconds = self.calls("poll")[first:], time.monotonic() - start
+        # A slow machine can only lower the rate of polls. But it can stall the sender until a standby takes over.
+        takeovers = len(self.calls("claim")) - 5
+        senders = set(self.calls("next_batch"))
+        self.assertLessEqual(len(senders), 1 + takeovers + 1)
+        for standby in set(polls) - senders:
+            self.assertLessEqual(polls.count(standby), seconds / 2 + 1)
+
+    def test_standby_takes_over_at_its_second_poll(self):
+        self.start_sender()
+        [standby] = set(self.until("the first Pod polls", lambda: self.calls("poll")))
+        self.start_sender().kill()
+        dead = self.sender()
+        self.publish("tea")
+        polls = self.calls("poll").count(standby)
+        self.wait_for_records(1)
+        log = (self.directory / "log").read_text().split("pyramid_outbox_next_batch(E")[0]
+        self.assertLessEqual(len(re.findall(rf"(?m)^{standby} LOG:  statement: SET .*pyramid_outbox_poll", log)) - polls, 3)
+        self.until("the standby is the sender", lambda: self.sender() != dead)
+
+    def test_stopping_sender_hands_over_before_a_row_waits(self):
+        self.start_sender()
+        first = self.sender()
+        self.start_sender().process.terminate()
+        self.until("the first Pod is the sender again", lambda: self.sender() == first)
+
+    def test_expensive_polls_get_rare_and_are_reported(self):
+        def is_throttled():
+            return re.search(r"(?m)^pyramid_pusher_outbox_throttled(\{\})? 1", self.api.get(f"http://{pusher.ops}/metrics").text)
+
+        pusher = self.start_sender()
+        self.db.query("""CREATE OR REPLACE FUNCTION pyramid_outbox_check_indexes() RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(0.05)'""")
+        pusher.wait_logged("the outbox polls less often, because its queries are expensive")
+        self.assertTrue(is_throttled())
+        start, first = time.monotonic(), len(self.calls(r"\w+"))
+        self.publish("tea")
+        self.wait_for_records(1)
+        count = self.until("the pusher has made ten calls", lambda: (count := len(self.calls(r"\w+")) - first) >= 10 and count)
+        # The calls of one round, and the scan, can come before their wait.
+        self.assertLess((count - 4) * 0.05 / (time.monotonic() - start), 0.06)
+        self.db.migrate()
+        self.until("the report ends", lambda: not is_throttled())
+
+    def test_application_waits_for_the_effect_of_its_record(self):
+        consumer_db = self.start_consumer()
+        pusher = self.start_pusher("--subscriptions=totals=http://127.0.0.1:8081/")
+        pusher.wait_idle()
+        names = {"json": json}
+        exec(from_guide("def publish_and_wait"), names)
+        with self.db.connect() as db, httpx.Client(base_url=f"http://127.0.0.1:{pusher.local_port}/v1", headers=self.api.headers, timeout=300) as api:
+            self.until("the consumer is ready", lambda: api.get("/streams/orders/applied", params={"position": api.get("/streams/orders").json()["next"]}).is_success)
+            for count in range(1, 20):
+                names["publish_and_wait"](db, api, "ann", '{"customer":"ann","cents":1}')
+                self.assertEqual(consumer_db.query("SELECT * FROM totals"), [("ann", count)])

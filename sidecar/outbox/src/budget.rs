@@ -1,0 +1,157 @@
+//! [`TimeBudget`]: limits the time that one pusher's calls take in the database. This module performs
+//! no I/O.
+//!
+//! Each call adds its time to a debt, less what its useful work is allowed to cost. The debt shrinks by
+//! a fixed share of the passing time, and the pusher waits while the debt is too high.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::duty::Role;
+
+/// A pusher that sends may use one part in this many of a database core.
+const SENDER_DIVISOR: u32 = 20;
+/// The same for a pusher that stands by, so that 25 of them cost as much as the sender.
+const STANDBY_DIVISOR: u32 = 500;
+/// The debt that causes no wait. It covers the first calls of a connection, which compile their plans.
+const DEBT_MAX: Duration = Duration::from_millis(100);
+
+/// What useful work may cost besides the share. Each is several times the usual cost.
+const BATCH_ALLOWANCE: Duration = Duration::from_millis(1);
+const ROW_ALLOWANCE: Duration = Duration::from_micros(50);
+const KIB_ALLOWANCE: Duration = Duration::from_micros(10);
+
+/// A call counts as at most this many times the slowest of the last calls of its kind. One stall of
+/// the database then causes no long wait, and a lasting cost is counted in full after a few calls.
+const GROWTH_FACTOR_MAX: u32 = 4;
+const USUAL_CALL_TIME: Duration = Duration::from_millis(2);
+
+/// The useful work of a call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Work {
+    pub(crate) batches: usize,
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
+}
+
+impl Work {
+    fn allowance(self) -> Duration {
+        let times = |unit: Duration, count: usize| {
+            unit.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
+        };
+        times(BATCH_ALLOWANCE, self.batches)
+            + times(ROW_ALLOWANCE, self.rows)
+            + times(KIB_ALLOWANCE, self.bytes >> 10)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct TimeBudget {
+    role: Role,
+    debt: Duration,
+    updated_at: Instant,
+    /// The counted times of the last calls, by kind.
+    recent: BTreeMap<&'static str, [Duration; 3]>,
+}
+
+impl TimeBudget {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            role: Role::Sender,
+            debt: Duration::ZERO,
+            updated_at: now,
+            recent: BTreeMap::new(),
+        }
+    }
+
+    /// Sets the pusher's role, which is that of a sender if it sends any stream.
+    pub(crate) fn set_role(&mut self, role: Role, now: Instant) {
+        self.repay(now);
+        self.role = role;
+    }
+
+    /// Counts a call that has taken `time` in the database.
+    pub(crate) fn charge(&mut self, kind: &'static str, time: Duration, work: Work, now: Instant) {
+        self.repay(now);
+        let recent = self.recent.entry(kind).or_default();
+        let slowest = recent.iter().fold(USUAL_CALL_TIME, |a, b| a.max(*b));
+        let counted = time
+            .saturating_sub(work.allowance())
+            .min(slowest * GROWTH_FACTOR_MAX);
+        recent.rotate_right(1);
+        recent[0] = counted;
+        self.debt += counted;
+    }
+
+    /// Returns how long the next poll or round must wait.
+    pub(crate) fn delay(&mut self, now: Instant) -> Duration {
+        self.repay(now);
+        self.debt.saturating_sub(DEBT_MAX) * self.divisor()
+    }
+
+    fn repay(&mut self, now: Instant) {
+        let repaid = now.saturating_duration_since(self.updated_at) / self.divisor();
+        self.debt = self.debt.saturating_sub(repaid);
+        self.updated_at = now;
+    }
+
+    fn divisor(&self) -> u32 {
+        match self.role {
+            Role::Sender => SENDER_DIVISOR,
+            Role::Standby => STANDBY_DIVISOR,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// Calls as often as the budget allows. Returns the share of the time that the calls take.
+    fn share(role: Role, time: Duration, work: Work) -> f64 {
+        let start = Instant::now();
+        let mut now = start;
+        let mut budget = TimeBudget::new(now);
+        budget.set_role(role, now);
+        for _ in 0..10_000 {
+            now += budget.delay(now) + time;
+            budget.charge("call", time, work, now);
+        }
+        (time * 10_000).div_duration_f64(now - start)
+    }
+
+    #[test]
+    fn calls_of_any_cost_stay_within_the_share() {
+        for time in [MS, 40 * MS, 3000 * MS] {
+            for (role, expected) in [(Role::Sender, 0.05), (Role::Standby, 0.002)] {
+                let actual = share(role, time, Work::default());
+                assert!((actual / expected - 1.0).abs() < 0.02, "{time:?}: {actual}");
+            }
+        }
+    }
+
+    #[test]
+    fn backlog_waits_only_for_time_beyond_its_allowance() {
+        let work = Work {
+            batches: 1,
+            rows: 1000,
+            bytes: 500 << 10,
+        };
+        assert!(share(Role::Sender, 56 * MS, work) > 0.999);
+        assert!(share(Role::Sender, 112 * MS, work) < 0.11);
+    }
+
+    #[test]
+    fn one_stall_causes_no_wait() {
+        let now = Instant::now();
+        let mut budget = TimeBudget::new(now);
+        for time in [MS, 9000 * MS, MS] {
+            budget.charge("call", time, Work::default(), now);
+        }
+        assert_eq!(budget.delay(now), Duration::ZERO);
+    }
+}

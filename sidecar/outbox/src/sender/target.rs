@@ -1,0 +1,263 @@
+//! [`Target`]: reads and moves the outbox's cursor in one stream.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pyramid_client::{AppendSession, append};
+use pyramid_protocol::pb::v1::change_cursors_request::Change;
+use pyramid_protocol::pb::v1::{self as pb, Reason};
+use tokio::time::Instant;
+
+use crate::cursors::{self, PAUSE_CURSOR, Pause};
+use crate::round::Event;
+use crate::sender::Route;
+use crate::status::Problem;
+
+/// The age at which the stream's cursors are read again, which reveals a pause or a recovery.
+const POSITION_TTL: Duration = Duration::from_secs(1);
+/// An append session lasts this long after a batch, so an idle stream has no call open.
+const SESSION_TTL: Duration = Duration::from_millis(100);
+
+/// Where the outbox stands in its stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Position {
+    Paused,
+    /// The value of the cursor. As in the Writer's protocol, it is empty if the cursor is missing.
+    At(String),
+}
+
+/// What the Writer has last returned.
+struct Listing {
+    position: Position,
+    expires_at: Instant,
+    /// Whether [`Target::history`] was read right before.
+    has_history: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Target {
+    /// This is empty until a poll has found the database's identity.
+    cursor_name: String,
+    listing: Option<Listing>,
+    /// The last known value of the cursor, which stays during a pause or an outage.
+    last_value: Option<String>,
+    /// The stream's id and the Writer's epoch.
+    history: (u64, u64),
+    pause: Pause,
+    /// The append session, and the time of its last use.
+    session: Option<(AppendSession, Instant)>,
+}
+
+impl Target {
+    pub(super) fn cursor_name(&self) -> &str {
+        &self.cursor_name
+    }
+
+    pub(super) fn set_cursor_name(&mut self, name: String) {
+        if name != self.cursor_name {
+            self.cursor_name = name;
+            self.listing = None;
+            self.last_value = None;
+        }
+    }
+
+    /// Returns the stream's id and the Writer's epoch, from before the position that a round uses.
+    pub(super) fn history(&self) -> (u64, u64) {
+        self.history
+    }
+
+    pub(super) fn last_value(&self) -> Option<&str> {
+        self.last_value.as_deref()
+    }
+
+    /// Returns `None` if the last call of the Writer has not shown that.
+    pub(super) fn is_paused(&self) -> Option<bool> {
+        let listing = self.listing.as_ref();
+        listing.map(|it| it.position == Position::Paused)
+    }
+
+    /// Returns a position that is at most [`POSITION_TTL`] old.
+    pub(super) async fn recent_position(&mut self, route: &Route) -> Result<Position, Problem> {
+        match self.recent_listing() {
+            Some(listing) => Ok(listing.position.clone()),
+            // A stream that has just sent will need the history again.
+            None => self.list(route, self.session.is_some()).await,
+        }
+    }
+
+    /// Works like [`Self::recent_position`], and also knows the [history](Self::history) afterwards.
+    pub(super) async fn position_to_send(&mut self, route: &Route) -> Result<Position, Problem> {
+        match self.recent_listing().filter(|it| it.has_history) {
+            Some(listing) => Ok(listing.position.clone()),
+            None => self.read_position(route).await,
+        }
+    }
+
+    /// Reads the history and the position from the Writer.
+    pub(super) async fn read_position(&mut self, route: &Route) -> Result<Position, Problem> {
+        self.list(route, true).await
+    }
+
+    fn recent_listing(&self) -> Option<&Listing> {
+        let listing = self.listing.as_ref();
+        listing.filter(|it| Instant::now() < it.expires_at)
+    }
+
+    async fn list(&mut self, route: &Route, with_history: bool) -> Result<Position, Problem> {
+        self.listing = None;
+        let expires_at = Instant::now() + POSITION_TTL;
+        let mut has_history = with_history || self.pause != Pause::Off;
+        let listed = loop {
+            if has_history {
+                let info = get_stream(route).await?;
+                self.history = (info.stream_id, info.epoch);
+            }
+            let listed = route.client.list_cursors(&route.stream).await?;
+            let shows_pause = listed.iter().any(|it| it.name == PAUSE_CURSOR);
+            if !shows_pause && self.pause == Pause::Off {
+                break listed;
+            }
+            if has_history {
+                self.update_pause(route, &listed).await?;
+                break listed;
+            }
+            has_history = true;
+        };
+        let value = cursors::value_of(&listed, &self.cursor_name);
+        self.last_value = (!self.cursor_name.is_empty()).then(|| value.clone());
+        let position = match self.pause {
+            Pause::Off => Position::At(value),
+            Pause::On { .. } | Pause::Lost { .. } => Position::Paused,
+        };
+        self.listing = Some(Listing {
+            position: position.clone(),
+            expires_at,
+            has_history,
+        });
+        Ok(position)
+    }
+
+    async fn update_pause(&mut self, route: &Route, listed: &[pb::Cursor]) -> Result<(), Problem> {
+        let epoch = get_stream(route).await?.epoch;
+        self.pause.update(self.history.1, listed, epoch);
+        if let Pause::Lost { value, .. } = self.pause.clone() {
+            let update = cursor_update(PAUSE_CURSOR, String::new(), value.clone());
+            if self.append_if(route, update, Bytes::new()).await? {
+                self.pause = Pause::On { value, epoch };
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the records, if any, and moves the cursor from `base` to `next`.
+    pub(super) async fn move_cursor(
+        &mut self,
+        route: &Route,
+        base: String,
+        next: String,
+        records: Bytes,
+    ) -> Result<Event, Problem> {
+        let is_new = base.is_empty();
+        if is_new {
+            make_room(route).await?;
+        }
+        let update = cursor_update(&self.cursor_name, base, next.clone());
+        let result = self.append_if(route, update, records).await;
+        if result != Ok(true) {
+            // The next turn learns the effect of the append from the cursor.
+            if let Some(listing) = &mut self.listing {
+                listing.expires_at = Instant::now();
+            }
+            return result.map(|_| Event::Overtaken);
+        }
+        if is_new {
+            let (stream, cursor) = (route.stream.as_str(), self.cursor_name.as_str());
+            tracing::info!(stream, cursor, "the outbox has a new cursor");
+        }
+        self.last_value = Some(next.clone());
+        if let Some(listing) = &mut self.listing {
+            listing.position = Position::At(next);
+        }
+        Ok(Event::Appended)
+    }
+
+    /// Returns `false` if the cursor has another value, or the stream has been recreated.
+    async fn append_if(
+        &mut self,
+        route: &Route,
+        update: pb::CursorUpdate,
+        records: Bytes,
+    ) -> Result<bool, Problem> {
+        let request = pb::AppendRequest {
+            stream: route.stream.clone(),
+            stream_id: Some(self.history.0),
+            records,
+            cursor: Some(update),
+            ..pb::AppendRequest::default()
+        };
+        let session = self.session.take();
+        let session = session.map_or_else(|| new_session(route), |(it, _)| it);
+        let overtaken = [
+            Reason::WrongCursor,
+            Reason::Dropped,
+            Reason::StreamRecreated,
+        ];
+        match session.append(request).await.await {
+            Ok(_) => {
+                self.session = Some((session, Instant::now()));
+                Ok(true)
+            }
+            Err(refusal) if overtaken.contains(&refusal.reason()) => Ok(false),
+            Err(refusal) => Err(refusal.into()),
+        }
+    }
+
+    pub(super) fn close_idle_session(&mut self) {
+        self.session
+            .take_if(|(_, used_at)| used_at.elapsed() >= SESSION_TTL);
+    }
+}
+
+/// Removes the cursor of an old identity if the stream has too many cursors.
+async fn make_room(route: &Route) -> Result<(), Problem> {
+    let listed = route.client.list_cursors(&route.stream).await?;
+    for cursor in cursors::removable(&listed) {
+        let request = pb::ChangeCursorsRequest {
+            stream: route.stream.clone(),
+            change: Some(Change::Remove(cursor.name.clone())),
+        };
+        // The Writer refuses that for the cursor of another owner.
+        if route.client.change_cursors(request).await.is_ok() {
+            let (stream, value) = (route.stream.as_str(), cursor.value.as_str());
+            let cursor = cursor.name.as_str();
+            tracing::info!(stream, cursor, value, "removed the cursor of an old outbox");
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn new_session(route: &Route) -> AppendSession {
+    let options = append::Options {
+        in_flight_max: 1,
+        // A refused batch waits in the database, where it takes no memory from other streams.
+        resend: false,
+        ..append::Options::default()
+    };
+    AppendSession::new(route.client.clone(), options)
+}
+
+fn cursor_update(name: &str, base: String, next: String) -> pb::CursorUpdate {
+    pb::CursorUpdate {
+        name: name.to_owned(),
+        base,
+        next,
+        ..pb::CursorUpdate::default()
+    }
+}
+
+pub(super) async fn get_stream(route: &Route) -> Result<pb::StreamInfo, Problem> {
+    let stream = route.stream.clone();
+    let info = route.client.get_stream(pb::GetStreamRequest { stream });
+    Ok(info.await?)
+}

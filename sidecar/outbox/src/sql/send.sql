@@ -1,0 +1,756 @@
+-- Sending. The pusher calls each function as a transaction of its own, so no lock waits for the network.
+-- Every revision keeps the functions that the supported older pushers call.
+
+-- Fails because the rows would be sent again under another identity than `known_id`.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_refuse_identity(known_id uuid) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE SQLSTATE 'PY001' USING MESSAGE = concat(
+        'the outbox has rows, but not their identity, and a new identity would send the rows again; ',
+        'if this database is a copy, run SELECT @schema@.pyramid_outbox_detach(); ',
+        CASE WHEN known_id IS NULL THEN 'otherwise restore all tables of the outbox from one backup, or, if no row was ever sent, run '
+            ELSE 'otherwise run ' END,
+        'INSERT INTO @schema@.pyramid_outbox_settings (database_id) VALUES (', coalesce(quote_literal(known_id), 'gen_random_uuid()'),
+        ') ON CONFLICT (is_only_row) DO UPDATE SET database_id = excluded.database_id'
+    );
+END $$;
+
+-- Returns the settings if the outbox can send. The identity is NULL only if the outbox is empty.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_check() RETURNS @schema@.pyramid_outbox_settings
+STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    settings @schema@.pyramid_outbox_settings;
+BEGIN
+    -- A standby would show an idle outbox forever.
+    IF current_setting('transaction_read_only')::boolean THEN
+        RAISE read_only_sql_transaction USING MESSAGE = 'the outbox needs a primary, but this server is read-only';
+    END IF;
+    PERFORM @schema@.pyramid_outbox_check_indexes();
+    SELECT * INTO settings FROM @schema@.pyramid_outbox_settings WHERE is_only_row;
+    IF settings.database_id IS NULL THEN
+        PERFORM @schema@.pyramid_outbox_refuse_identity(
+            (SELECT database_id FROM @schema@.pyramid_outbox_streams WHERE database_id IS NOT NULL LIMIT 1)
+        ) WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox);
+    END IF;
+    RETURN settings;
+END $$;
+
+-- Identifies this run of the server, and this copy of the tables.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_server() RETURNS text STABLE LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN concat_ws(' ', (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint,
+        (SELECT oid FROM pg_database WHERE datname = current_database()), '@schema@.pyramid_outbox_streams'::regclass::oid);
+END $$;
+
+-- Lets one transaction at a time change a chain, and returns the stream's row. The application's
+-- inserts never wait for this lock, and only a role that may update the table can take it.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_lock(stream_name text) RETURNS @schema@.pyramid_outbox_streams
+LANGUAGE plpgsql AS $$
+DECLARE
+    this_server CONSTANT text := @schema@.pyramid_outbox_server();
+    chain @schema@.pyramid_outbox_streams;
+BEGIN
+    -- At a higher level, the caller would not see the changes of the lock's previous holder.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        RAISE invalid_transaction_state USING MESSAGE = 'the outbox needs the isolation level read committed';
+    END IF;
+    LOOP
+        SELECT * INTO chain FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name FOR UPDATE;
+        EXIT WHEN FOUND;
+        INSERT INTO @schema@.pyramid_outbox_streams (stream) VALUES (stream_name) ON CONFLICT DO NOTHING;
+    END LOOP;
+    IF chain.server IS DISTINCT FROM this_server THEN
+        UPDATE @schema@.pyramid_outbox_streams
+        SET server = this_server, inherited_number_max = NULL,
+            server_since = greatest(server_since + 1, (date_part('epoch', clock_timestamp()) * 1000)::bigint)
+        WHERE stream = stream_name RETURNING * INTO chain;
+    END IF;
+    RETURN chain;
+END $$;
+
+-- Returns the number of a batch, or NULL if it is unknown. An empty name is a missing cursor.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_number(stream_name text, batch_name text) RETURNS bigint
+STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    prefix bigint := substring(batch_name FROM '^([0-9]{1,18}):');
+BEGIN
+    IF batch_name = '' THEN
+        SELECT start_number INTO prefix FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name;
+    END IF;
+    RETURN (SELECT number FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = prefix AND batch_name IN (name, ''));
+END $$;
+
+-- Returns the last batch of a chain.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_last_batch(stream_name text) RETURNS SETOF @schema@.pyramid_outbox_batches
+STABLE LANGUAGE sql AS $$
+    SELECT * FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name ORDER BY number DESC LIMIT 1
+$$;
+
+-- Returns the first `count_max` rows of the queue from `id_bound` on, and as many untracked rows.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_waiting(stream_name text, id_bound bigint, count_max integer)
+RETURNS TABLE (id bigint, mark uuid) STABLE LANGUAGE sql AS $$
+    (SELECT id, mark FROM @schema@.pyramid_outbox_queue WHERE stream = stream_name AND id >= id_bound ORDER BY id LIMIT count_max)
+    UNION ALL
+    (SELECT id, mark FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked ORDER BY id LIMIT count_max)
+$$;
+
+-- Returns whether all transactions that are older than `xid` have ended. The caller can see a row of
+-- that transaction, so an id from the future belongs to the server from which the row was copied.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_is_settled(xid xid8) RETURNS boolean STABLE LANGUAGE sql AS $$
+    SELECT xid < pg_snapshot_xmin(pg_current_snapshot()) OR xid >= pg_snapshot_xmax(pg_current_snapshot())
+$$;
+
+-- Returns an upper bound for the size of the encoded headers.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_header_bytes(headers jsonb) RETURNS bigint STRICT STABLE LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN (SELECT sum(length(convert_to(concat(key, value), 'UTF8')) + 12) FROM jsonb_each_text(headers));
+END $$;
+
+-- Returns the rows with these marks that belong to the stream, with their places among the marks.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_rows(stream_name text, marks uuid[])
+RETURNS TABLE (place bigint, mark uuid, key bytea, value bytea, headers jsonb, bytes bigint) STABLE LANGUAGE sql AS $$
+    SELECT listed.place, listed.mark, key, value, headers,
+           length(key)::bigint + length(value) + coalesce(@schema@.pyramid_outbox_header_bytes(headers), 0)
+    FROM unnest(marks) WITH ORDINALITY AS listed (mark, place),
+         -- The limit makes each row a lookup, whatever the statistics say.
+         LATERAL (SELECT * FROM @schema@.pyramid_outbox WHERE mark = listed.mark LIMIT 1) AS outbox
+    WHERE stream = stream_name
+$$;
+
+-- Ends the wait of the rows with these marks. Returns those of the marks that were waiting, in order.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_take(stream_name text, marks uuid[]) RETURNS uuid[] LANGUAGE plpgsql AS $$
+DECLARE
+    taken uuid[];
+BEGIN
+    -- IS NOT DISTINCT FROM keeps the planner from choosing the index by stream.
+    WITH queued AS (
+        DELETE FROM @schema@.pyramid_outbox_queue WHERE mark = ANY (marks) AND stream IS NOT DISTINCT FROM stream_name RETURNING mark
+    )
+    SELECT array_agg(mark) INTO taken FROM queued;
+    IF cardinality(taken) = cardinality(marks) THEN
+        RETURN marks;
+    END IF;
+    WITH untracked AS (
+        UPDATE @schema@.pyramid_outbox SET is_tracked = true
+        WHERE mark = ANY (marks) AND stream IS NOT DISTINCT FROM stream_name AND is_tracked IS NOT TRUE RETURNING mark
+    )
+    SELECT taken || array_agg(mark) INTO taken FROM untracked;
+    RETURN ARRAY(
+        SELECT mark FROM unnest(marks) WITH ORDINALITY AS listed (mark, place) WHERE mark = ANY (taken) ORDER BY place
+    );
+END $$;
+
+-- Lets the rows with these marks wait in this order, before all other rows of the stream.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_put_first(stream_name text, marks uuid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    first_id CONSTANT bigint := least(0, (SELECT min(id) FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked));
+    listed record;
+BEGIN
+    FOR listed IN SELECT place, mark FROM @schema@.pyramid_outbox_rows(stream_name, marks) LOOP
+        UPDATE @schema@.pyramid_outbox SET is_tracked = false, id = first_id - cardinality(marks) - 1 + listed.place WHERE mark = listed.mark;
+        DELETE FROM @schema@.pyramid_outbox_queue WHERE mark = listed.mark;
+    END LOOP;
+END $$;
+
+-- Ends a chain at `base`. The rows of the later batches wait again.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_cut(stream_name text, base bigint) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    removed_marks uuid[];
+BEGIN
+    WITH removed AS (DELETE FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > base RETURNING number, marks)
+    SELECT array_agg(mark ORDER BY number, place) INTO removed_marks FROM removed, unnest(marks) WITH ORDINALITY AS listed (mark, place);
+    IF removed_marks IS NOT NULL THEN
+        PERFORM @schema@.pyramid_outbox_put_first(stream_name, removed_marks);
+    END IF;
+END $$;
+
+-- Removes a batch that cannot be sent as it is, and all later batches.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_discard(stream_name text, batch_name text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    base bigint;
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check(), @schema@.pyramid_outbox_lock(stream_name);
+    base := @schema@.pyramid_outbox_number(stream_name, batch_name) - 1;
+    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base) THEN
+        PERFORM @schema@.pyramid_outbox_cut(stream_name, base);
+    END IF;
+END $$;
+
+-- Forms the batch after `base`, which is the last batch, and raises the bound of the scans. Returns the
+-- new batch, or NULL if no row waits. `drawn_id` was read before this transaction got its own id.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_form_batch(
+    base @schema@.pyramid_outbox_batches, server_since bigint, drawn_id bigint,
+    OUT batch_name text, OUT row_count bigint, OUT bytes bigint, OUT first_mark uuid, OUT has_more boolean
+) LANGUAGE plpgsql AS $$
+DECLARE
+    rows_max CONSTANT integer := 1000;
+    -- A larger row is sent alone.
+    bytes_max CONSTANT integer := 524288;
+    next @schema@.pyramid_outbox_batches := base;
+    -- The rows are read afterwards, and so include those of all settled transactions.
+    is_settled CONSTANT boolean := @schema@.pyramid_outbox_is_settled(base.settling_xid);
+    first_id bigint;
+    waiting uuid[];
+    strays uuid[];
+BEGIN
+    -- After a move by logical replication, the sequence can be behind the ids of the copied rows.
+    IF (SELECT last_value FROM @schema@.pyramid_outbox_id_seq) < greatest(base.last_id, base.settling_id) THEN
+        next.id_bound := 0;
+        next.settling_id := 0;
+    END IF;
+    IF EXISTS (
+        SELECT FROM @schema@.pyramid_outbox_waiting(base.stream, (SELECT last_value + 1 FROM @schema@.pyramid_outbox_id_seq), 1) AS w
+        WHERE w.id > (SELECT last_value FROM @schema@.pyramid_outbox_id_seq)
+    ) THEN
+        PERFORM @schema@.pyramid_outbox_put_first(base.stream, ARRAY(
+            SELECT w.mark FROM @schema@.pyramid_outbox_waiting(base.stream, 0::bigint, NULL::integer) AS w
+            WHERE w.id NOT BETWEEN 0 AND (SELECT last_value FROM @schema@.pyramid_outbox_id_seq) ORDER BY w.id
+        ));
+    END IF;
+
+    SELECT array_agg(mark ORDER BY id, mark), min(id) INTO waiting, first_id FROM (
+        SELECT DISTINCT id, mark FROM @schema@.pyramid_outbox_waiting(base.stream, next.id_bound, rows_max) ORDER BY id, mark LIMIT rows_max
+    ) AS oldest;
+    next.id_bound := greatest(next.id_bound, least(first_id, CASE WHEN is_settled THEN next.settling_id + 1 ELSE next.id_bound END));
+    IF is_settled THEN
+        next.settling_id := drawn_id;
+        next.settling_xid := pg_current_xact_id();
+    END IF;
+
+    SELECT array_agg(mark ORDER BY place) FILTER (WHERE fits), max(total_bytes) FILTER (WHERE fits), count(*)
+    INTO next.marks, bytes, row_count FROM (
+        SELECT place, mark, sum(r.bytes) OVER so_far AS total_bytes, count(*) OVER so_far = 1 OR sum(r.bytes) OVER so_far <= bytes_max AS fits
+        FROM @schema@.pyramid_outbox_rows(base.stream, waiting) AS r WINDOW so_far AS (ORDER BY place ROWS UNBOUNDED PRECEDING)
+    ) AS running;
+    has_more := coalesce(cardinality(waiting) = rows_max OR cardinality(waiting) > coalesce(cardinality(next.marks), 0), false);
+
+    -- While triggers were disabled, a person has deleted these rows or changed their stream.
+    IF row_count < cardinality(waiting) THEN
+        strays := ARRAY(SELECT unnest(waiting) EXCEPT SELECT mark FROM @schema@.pyramid_outbox_rows(base.stream, waiting));
+        strays := @schema@.pyramid_outbox_take(base.stream, strays);
+        UPDATE @schema@.pyramid_outbox SET is_tracked = false WHERE mark = ANY (strays);
+    END IF;
+
+    IF next.marks IS NOT NULL THEN
+        next.marks := @schema@.pyramid_outbox_take(base.stream, next.marks);
+    END IF;
+    row_count := coalesce(cardinality(next.marks), 0);
+    IF row_count > 0 THEN
+        batch_name := (base.number + 1) || ':'
+            || (left(split_part(base.name, ':', 2), 8) || lpad(to_hex(server_since), 12, '0') || right(gen_random_uuid()::text, 12))::uuid;
+        first_mark := next.marks[1];
+        INSERT INTO @schema@.pyramid_outbox_batches
+            (stream, number, name, record_count, marks, number_bound, id_bound, last_id, settling_id, settling_xid)
+        VALUES (base.stream, base.number + 1, batch_name, row_count, next.marks, base.number_bound, next.id_bound, drawn_id,
+            next.settling_id, next.settling_xid);
+    ELSIF base.id_bound <= base.last_id AND is_settled OR drawn_id < greatest(base.last_id, base.settling_id) THEN
+        UPDATE @schema@.pyramid_outbox_batches
+        SET id_bound = next.id_bound, last_id = least(last_id, drawn_id), settling_id = next.settling_id, settling_xid = next.settling_xid
+        WHERE stream = base.stream AND number = base.number;
+    END IF;
+END $$;
+
+-- Takes the cursor of the identity `caller_id` in the stream `target_id`, whose value is empty if the
+-- cursor is missing. Returns one of these outcomes:
+--   batch           append the batch `batch_name`, and call again at once if `has_more` is set
+--   nothing         the stream has all rows
+--   changed         the next batch has lost rows or has grown, and must be discarded
+--   unknown_cursor  the chain, which has the numbers `oldest_number` to `last_number`, lacks the cursor's batch
+--   vanished        the cursor is missing although it once existed
+--   other_identity  the database has been reset since the caller's last poll
+--   other_target    the rows were sent to another stream
+--   other_stream    this stream has no chain yet, and the chain of `other_stream` has the cursor's batch
+--   older_server    a database on an older server has the same identity, and is sending
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_batch(
+    stream_name text, caller_id uuid, target_id bigint, target_epoch numeric, cursor_value text,
+    OUT outcome text, OUT base_name text, OUT batch_name text, OUT row_count bigint, OUT bytes bigint, OUT first_mark uuid,
+    OUT has_more boolean, OUT oldest_number bigint, OUT last_number bigint, OUT other_stream text
+) LANGUAGE plpgsql AS $$
+DECLARE
+    bytes_max CONSTANT integer := 524288;
+    drawn_id CONSTANT bigint := (SELECT last_value FROM @schema@.pyramid_outbox_id_seq);
+    -- The number of the cursor's batch, and the server that has formed the batch.
+    cursor_parts CONSTANT text[] := regexp_match(replace(cursor_value, '-', ''), '^([0-9]{1,18})[:][0-9a-f]{8}([0-9a-f]{12})');
+    cursor_server CONSTANT bigint := ('x' || cursor_parts[2])::bit(48)::bigint;
+    chain @schema@.pyramid_outbox_streams;
+    last @schema@.pyramid_outbox_batches;
+    successor @schema@.pyramid_outbox_batches;
+    base bigint;
+BEGIN
+    IF (@schema@.pyramid_outbox_check()).database_id IS DISTINCT FROM caller_id THEN
+        outcome := 'other_identity';
+        RETURN;
+    END IF;
+    chain := @schema@.pyramid_outbox_lock(stream_name);
+    IF chain.database_id <> caller_id THEN
+        PERFORM @schema@.pyramid_outbox_refuse_identity(chain.database_id);
+    END IF;
+
+    SELECT * INTO last FROM @schema@.pyramid_outbox_last_batch(stream_name);
+    IF NOT FOUND THEN
+        -- A stream that was restored under a new name has the cursor of the old stream.
+        SELECT stream INTO other_stream FROM @schema@.pyramid_outbox_streams
+        WHERE cursor_value <> '' AND @schema@.pyramid_outbox_number(stream, cursor_value) IS NOT NULL LIMIT 1;
+        IF FOUND THEN
+            outcome := 'other_stream';
+            RETURN;
+        END IF;
+        -- A backup from before now derives the same name. Chains share no name, because a relay can copy
+        -- the headers of one stream into another.
+        INSERT INTO @schema@.pyramid_outbox_batches (stream, number, name, record_count, marks, archived_at)
+        VALUES (stream_name, 0, '0:' || left(encode(sha256(convert_to(caller_id || ' ' || stream_name, 'UTF8')), 'hex'), 32)::uuid, 0, '{}', now())
+        RETURNING * INTO last;
+    END IF;
+    -- A chain that has batches but no target was renamed.
+    IF coalesce(chain.stream_id <> target_id, last.number > 0) THEN
+        outcome := 'other_target';
+        RETURN;
+    END IF;
+
+    base := @schema@.pyramid_outbox_number(stream_name, cursor_value);
+    IF base IS NULL THEN
+        outcome := 'unknown_cursor';
+        last_number := last.number;
+        SELECT min(number) INTO oldest_number FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number >= last.number_bound;
+        -- This server cannot have lost the batch, so another live server has formed it.
+        IF chain.epoch = target_epoch AND cursor_server <> chain.server_since AND chain.other_server IS DISTINCT FROM 'older'
+            AND cursor_parts[1]::bigint > greatest(chain.inherited_number_max, oldest_number) AND chain.inherited_number_max IS NOT NULL
+        THEN
+            UPDATE @schema@.pyramid_outbox_streams SET other_server = CASE WHEN cursor_server < server_since THEN 'older' ELSE 'newer' END
+            WHERE stream = stream_name RETURNING * INTO chain;
+        END IF;
+    END IF;
+    IF chain.other_server = 'older' THEN
+        outcome := 'older_server';
+    END IF;
+    IF outcome IS NOT NULL THEN
+        RETURN;
+    END IF;
+
+    SELECT name INTO base_name FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base;
+    IF cursor_value = '' AND chain.has_had_cursor THEN
+        outcome := 'vanished';
+        RETURN;
+    ELSIF cursor_server = chain.server_since THEN
+        -- The stream has a batch of this server, so no earlier server can append another batch.
+        IF (chain.epoch, chain.inherited_number_max) IS DISTINCT FROM (target_epoch, 0::bigint) OR NOT chain.has_had_cursor THEN
+            UPDATE @schema@.pyramid_outbox_streams SET has_had_cursor = true, epoch = target_epoch, inherited_number_max = 0
+            WHERE stream = stream_name;
+        END IF;
+    ELSIF cursor_value <> '' AND NOT chain.has_had_cursor THEN
+        UPDATE @schema@.pyramid_outbox_streams SET has_had_cursor = true WHERE stream = stream_name;
+    END IF;
+
+    IF base = last.number THEN
+        SELECT * INTO batch_name, row_count, bytes, first_mark, has_more
+        FROM @schema@.pyramid_outbox_form_batch(last, chain.server_since, drawn_id);
+        outcome := CASE WHEN batch_name IS NULL THEN 'nothing' ELSE 'batch' END;
+        -- The next call notes that the stream has this server's first batch.
+        has_more := has_more OR cursor_server IS DISTINCT FROM chain.server_since;
+        IF batch_name IS NOT NULL AND chain.stream_id IS NULL THEN
+            UPDATE @schema@.pyramid_outbox_streams SET database_id = caller_id, stream_id = target_id WHERE stream = stream_name;
+        END IF;
+        RETURN;
+    END IF;
+
+    -- The next batch exists if its append is in flight, has failed, or was lost in a recovery.
+    SELECT * INTO successor FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base + 1;
+    SELECT count(*), sum(r.bytes) INTO row_count, bytes FROM @schema@.pyramid_outbox_rows(stream_name, successor.marks) AS r;
+    batch_name := successor.name;
+    first_mark := successor.marks[1];
+    has_more := true;
+    IF row_count = successor.record_count AND (row_count = 1 OR bytes <= bytes_max) THEN
+        outcome := 'batch';
+        IF successor.archived_at IS NOT NULL THEN
+            UPDATE @schema@.pyramid_outbox_batches SET archived_at = NULL WHERE stream = stream_name AND number > base;
+        END IF;
+        -- A batch that is refused for hours must not pile up versions.
+        UPDATE @schema@.pyramid_outbox_batches SET sent_at = now()
+        WHERE stream = stream_name AND number = base + 1 AND sent_at < now() - interval '1 minute';
+    ELSE
+        -- The caller's cursor may be stale, so it must win the stream before it discards the batch.
+        outcome := 'changed';
+    END IF;
+END $$;
+
+-- Returns the records of a batch in order, or none if it was replaced or has more than `bytes_max`.
+-- This is a call of its own, so that the lock is free while a large result is sent.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_records(stream_name text, batch_name text, bytes_max bigint)
+RETURNS TABLE (mark text, key bytea, value bytea, header_names text[], header_values text[])
+-- All statements of a stable function have the same snapshot.
+STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    batch_number CONSTANT bigint := @schema@.pyramid_outbox_number(stream_name, batch_name);
+BEGIN
+    -- A client on a lost node would otherwise keep its snapshot, and so hold back VACUUM.
+    PERFORM set_config('tcp_user_timeout', '10s', true);
+    RETURN QUERY
+    SELECT outbox.mark::text, outbox.key, outbox.value,
+           CASE WHEN outbox.headers IS NOT NULL THEN ARRAY(SELECT h.key FROM jsonb_each_text(outbox.headers) AS h) END,
+           CASE WHEN outbox.headers IS NOT NULL THEN ARRAY(SELECT coalesce(h.value, '') FROM jsonb_each_text(outbox.headers) AS h) END
+    FROM (
+        SELECT *, sum(bytes) OVER () AS total_bytes FROM @schema@.pyramid_outbox_rows(
+            stream_name, (SELECT marks FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = batch_number)
+        )
+    ) AS outbox
+    WHERE outbox.total_bytes <= bytes_max ORDER BY outbox.place;
+END $$;
+
+-- Stores batches that the stream has, each after its base and in place of any later batches. `batches`
+-- is an array of objects with a name, a base, marks, and the offset of the first record. `cursor_value`
+-- was read while this server was already running. Returns how many of the batches the chain has now,
+-- and how many of their records have no row.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_store_batches(
+    stream_name text, caller_id uuid, target_id bigint, target_epoch numeric, cursor_value text, batches jsonb,
+    OUT known_count integer, OUT lost_count integer
+) LANGUAGE plpgsql AS $$
+DECLARE
+    batch record;
+    base bigint;
+    added_count integer;
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check(), @schema@.pyramid_outbox_lock(stream_name);
+    known_count := 0;
+    lost_count := 0;
+    FOR batch IN SELECT * FROM jsonb_to_recordset(batches) AS batch (name text, base text, marks uuid[], first_offset bigint) LOOP
+        base := @schema@.pyramid_outbox_number(stream_name, batch.base);
+        CONTINUE WHEN base IS NULL;
+        known_count := known_count + 1;
+        CONTINUE WHEN @schema@.pyramid_outbox_number(stream_name, batch.name) IS NOT NULL;
+
+        PERFORM @schema@.pyramid_outbox_cut(stream_name, base);
+        INSERT INTO @schema@.pyramid_outbox_batches
+            (stream, number, name, record_count, marks, number_bound, id_bound, last_id, settling_id, settling_xid)
+        SELECT stream, number + 1, batch.name, cardinality(batch.marks), batch.marks, number_bound, id_bound,
+            greatest(last_id, id_bound), settling_id, settling_xid
+        FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base;
+        CONTINUE WHEN cardinality(@schema@.pyramid_outbox_take(stream_name, batch.marks)) = cardinality(batch.marks);
+
+        INSERT INTO @schema@.pyramid_outbox_lost (stream, mark, record_offset)
+        SELECT stream_name, listed.mark, batch.first_offset + place - 1 FROM unnest(batch.marks) WITH ORDINALITY AS listed (mark, place)
+        WHERE (SELECT true FROM @schema@.pyramid_outbox WHERE mark = listed.mark) IS NULL
+        ON CONFLICT DO NOTHING;
+        GET DIAGNOSTICS added_count = ROW_COUNT;
+        lost_count := lost_count + added_count;
+    END LOOP;
+
+    -- The earlier server's last append may still be in the network.
+    UPDATE @schema@.pyramid_outbox_streams
+    SET database_id = caller_id, stream_id = coalesce(stream_id, target_id), has_had_cursor = true, epoch = target_epoch,
+        inherited_number_max = split_part(cursor_value, ':', 1)::bigint + 1
+    WHERE stream = stream_name AND known_count > 0 AND (inherited_number_max IS NULL OR epoch <> target_epoch);
+END $$;
+
+-- Notes that the Writer has archived the chain up to `archived_name`, and deletes some of the rows
+-- whose retention has passed. Returns how many rows it has noted or deleted, and whether more are due.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_expire(stream_name text, archived_name text, OUT row_count bigint, OUT has_more boolean)
+LANGUAGE plpgsql AS $$
+DECLARE
+    batches_max CONSTANT integer := 1000;
+    rows_max CONSTANT integer := 5000;
+    -- A scan for the oldest batch passes at most this many deleted batches.
+    bound_lag_max CONSTANT integer := 100;
+    due_before CONSTANT timestamptz := now() - (@schema@.pyramid_outbox_check()).retention;
+    last @schema@.pyramid_outbox_batches;
+    archived bigint;
+    noted bigint;
+    oldest bigint;
+    expired bigint;
+    expired_marks uuid[];
+BEGIN
+    PERFORM @schema@.pyramid_outbox_lock(stream_name);
+    archived := @schema@.pyramid_outbox_number(stream_name, archived_name);
+    IF archived IS NULL THEN
+        SELECT 0, false INTO row_count, has_more;
+        RETURN;
+    END IF;
+    SELECT * INTO last FROM @schema@.pyramid_outbox_last_batch(stream_name);
+    SELECT number INTO oldest FROM @schema@.pyramid_outbox_batches
+    WHERE stream = stream_name AND number >= last.number_bound ORDER BY number LIMIT 1;
+    SELECT number INTO noted FROM @schema@.pyramid_outbox_batches
+    WHERE stream = stream_name AND number BETWEEN oldest AND archived AND archived_at IS NOT NULL ORDER BY number DESC LIMIT 1;
+    noted := coalesce(noted, oldest - 1);
+    UPDATE @schema@.pyramid_outbox_batches SET archived_at = now()
+    WHERE stream = stream_name AND number > noted AND number <= least(archived, noted + batches_max);
+    GET DIAGNOSTICS row_count = ROW_COUNT;
+
+    -- A time in the future is from a clock that was ahead, so the retention starts again.
+    IF EXISTS (
+        SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = oldest + 1 AND archived_at > clock_timestamp()
+    ) THEN
+        UPDATE @schema@.pyramid_outbox_batches SET archived_at = now() WHERE stream = stream_name AND number > oldest AND archived_at > now();
+    END IF;
+
+    WITH running AS (
+        SELECT number, archived_at, sum(record_count) OVER (ORDER BY number ROWS UNBOUNDED PRECEDING) AS total_rows
+        FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > oldest AND number <= least(archived, oldest + batches_max)
+    )
+    -- LIMIT ends the scan at the first batch that stays.
+    SELECT number - 1 INTO expired FROM running WHERE (archived_at <= due_before) IS NOT TRUE OR total_rows > rows_max ORDER BY number LIMIT 1;
+    expired := coalesce(expired, least(archived, oldest + batches_max));
+
+    expired_marks := ARRAY(
+        SELECT unnest(marks) FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > oldest AND number <= expired
+    );
+    PERFORM set_config('pyramid.is_expiring', 'on', true);
+    DELETE FROM @schema@.pyramid_outbox WHERE mark = ANY (expired_marks) AND stream IS NOT DISTINCT FROM stream_name AND is_tracked;
+    PERFORM set_config('pyramid.is_expiring', '', true);
+    DELETE FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number >= oldest AND number < expired;
+    IF expired > last.number_bound + bound_lag_max THEN
+        UPDATE @schema@.pyramid_outbox_batches SET number_bound = expired WHERE stream = stream_name AND number = last.number;
+    END IF;
+    row_count := row_count + cardinality(expired_marks);
+
+    has_more := archived > noted + batches_max OR EXISTS (
+        SELECT FROM @schema@.pyramid_outbox_batches
+        WHERE stream = stream_name AND number = expired + 1 AND number <= archived AND archived_at <= due_before
+    );
+END $$;
+
+-- Lets the rows wait that are in the queue but below its bound, and returns their number by stream. Only a
+-- change by hand puts a row there. This function reads the part of the queue that all others skip.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_scan(streams text[]) RETURNS TABLE (stream_name text, row_count integer)
+LANGUAGE plpgsql AS $$
+DECLARE
+    found_marks uuid[];
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check();
+    FOREACH stream_name IN ARRAY streams LOOP
+        found_marks := ARRAY(
+            SELECT mark FROM @schema@.pyramid_outbox_queue
+            WHERE stream = stream_name AND id < (SELECT id_bound FROM @schema@.pyramid_outbox_last_batch(stream_name))
+        );
+        row_count := cardinality(found_marks);
+        IF row_count > 0 THEN
+            PERFORM @schema@.pyramid_outbox_lock(stream_name);
+            UPDATE @schema@.pyramid_outbox_batches
+            SET id_bound = least(id_bound, (SELECT min(id) FROM @schema@.pyramid_outbox_queue WHERE mark = ANY (found_marks)))
+            WHERE stream = stream_name AND number = (SELECT number FROM @schema@.pyramid_outbox_last_batch(stream_name));
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+
+-- Names the pusher that polls these streams often, or none. Unless `old_sender` is NULL, it changes only
+-- the streams of that pusher.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_claim(streams text[], new_sender text, old_sender text) RETURNS void
+LANGUAGE plpgsql AS $$
+DECLARE
+    settings CONSTANT @schema@.pyramid_outbox_settings := @schema@.pyramid_outbox_check();
+    stream_name text;
+BEGIN
+    IF settings.database_id IS NULL THEN
+        -- After a TRUNCATE, a dump of the data may be about to bring the row of the settings back.
+        IF settings.is_only_row IS NULL THEN
+            RETURN;
+        END IF;
+        PERFORM @schema@.pyramid_outbox_draw_identity();
+    END IF;
+    -- All callers lock the rows in the same order.
+    FOR stream_name IN SELECT unnest(streams) COLLATE "C" ORDER BY 1 LOOP
+        INSERT INTO @schema@.pyramid_outbox_streams AS chain (stream, sender, claimed_at) VALUES (stream_name, new_sender, now())
+        ON CONFLICT (stream) DO UPDATE SET sender = new_sender, claimed_at = now() WHERE old_sender IS NULL OR chain.sender = old_sender;
+    END LOOP;
+END $$;
+
+-- Returns up to `count_max` streams that have a chain or waiting rows, and are not among `own_streams`.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_other_streams(own_streams text[], count_max integer) RETURNS text[]
+STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    others text[] := '{}';
+    previous text := '';
+    next_chain text;
+    next_name text;
+BEGIN
+    -- The queue is searched only between the streams that have a chain, because these have deleted rows.
+    FOREACH next_chain IN ARRAY ARRAY(SELECT stream FROM @schema@.pyramid_outbox_streams ORDER BY stream) || NULL::text LOOP
+        LOOP
+            IF next_chain IS NULL THEN
+                next_name := least(
+                    (SELECT min(stream) FROM @schema@.pyramid_outbox_queue WHERE stream > previous),
+                    (SELECT min(stream) FROM @schema@.pyramid_outbox WHERE stream > previous AND NOT is_tracked)
+                );
+            ELSE
+                next_name := least(
+                    (SELECT min(stream) FROM @schema@.pyramid_outbox_queue WHERE stream > previous AND stream < next_chain),
+                    (SELECT min(stream) FROM @schema@.pyramid_outbox WHERE stream > previous AND stream < next_chain AND NOT is_tracked),
+                    next_chain
+                );
+            END IF;
+            IF next_name IS NULL OR cardinality(others) = count_max THEN
+                RETURN others;
+            ELSIF next_name <> ALL (own_streams) THEN
+                others := others || next_name;
+            END IF;
+            previous := next_name;
+            EXIT WHEN next_name = next_chain;
+        END LOOP;
+    END LOOP;
+END $$;
+
+-- Counts the rows that wait or are in a batch after the cursor, and finds the age of the oldest.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_backlog(
+    stream_name text, cursor_value text, id_bound bigint, OUT row_count bigint, OUT oldest_age_ms bigint
+) STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    counted_rows_max CONSTANT integer := 10000;
+    -- Without a known cursor, only the archive proves that a batch was sent.
+    sent CONSTANT bigint := coalesce(@schema@.pyramid_outbox_number(stream_name, cursor_value), (
+        SELECT number FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND archived_at IS NOT NULL ORDER BY number DESC LIMIT 1
+    ));
+    oldest_marks CONSTANT uuid[] := ARRAY(SELECT mark FROM @schema@.pyramid_outbox_waiting(stream_name, id_bound, 1))
+        || (SELECT marks[1] FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = sent + 1);
+BEGIN
+    SELECT coalesce(sum(record_count), 0) INTO row_count FROM @schema@.pyramid_outbox_batches
+    WHERE stream = stream_name AND number > sent AND number <= sent + counted_rows_max;
+    IF row_count < counted_rows_max THEN
+        row_count := row_count + (SELECT count(*) FROM @schema@.pyramid_outbox_waiting(stream_name, id_bound, counted_rows_max));
+    END IF;
+    row_count := least(row_count, counted_rows_max);
+    SELECT greatest(0, 1000 * date_part('epoch', clock_timestamp() - min(created_at))) INTO oldest_age_ms
+    FROM @schema@.pyramid_outbox WHERE mark = ANY (oldest_marks);
+END $$;
+
+-- Returns what there is to do for each stream, and changes nothing. `cursors` has the last values that
+-- the caller has read, or NULL. `with_backlog` adds the counts, and other streams that have rows to report.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_poll(streams text[], cursors text[], with_backlog boolean)
+RETURNS TABLE (
+    stream text, database_id uuid, sender text, claimed_at timestamptz, other_server text, stream_id bigint, last_batch text,
+    is_at_start boolean, has_waiting boolean, needs_bound boolean, needs_expiry boolean,
+    unsent_rows bigint, oldest_age_ms bigint, lost_rows bigint
+) STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    other_streams_max CONSTANT integer := 100;
+    counted_rows_max CONSTANT integer := 10000;
+    settings CONSTANT @schema@.pyramid_outbox_settings := @schema@.pyramid_outbox_check();
+    drawn_id CONSTANT bigint := (SELECT last_value FROM @schema@.pyramid_outbox_id_seq);
+    own_count CONSTANT integer := cardinality(streams);
+    polled record;
+BEGIN
+    IF with_backlog THEN
+        streams := streams || @schema@.pyramid_outbox_other_streams(streams, other_streams_max);
+    END IF;
+    database_id := settings.database_id;
+    FOR polled IN
+        SELECT listed.name, listed.place, chain.sender, chain.claimed_at, chain.other_server, chain.stream_id,
+            last.name AS last_batch, last.number, last.number_bound, last.archived_at, bound.id AS id_bound,
+            coalesce(last.number = chain.start_number, true) AS is_at_start,
+            EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(listed.name, bound.id, 1)) AS has_waiting,
+            -- A busy stream raises its bound with each batch.
+            last.id_bound <= last.last_id AND last.sent_at NOT BETWEEN now() - interval '1 second' AND now() + interval '1 second'
+                AND @schema@.pyramid_outbox_is_settled(last.settling_xid) AS needs_bound,
+            with_backlog AND (last.archived_at IS NULL AND last.number IS NOT NULL OR (
+                SELECT b.archived_at NOT BETWEEN now() - settings.retention AND clock_timestamp() FROM @schema@.pyramid_outbox_batches AS b
+                WHERE b.stream = listed.name AND b.number >= last.number_bound ORDER BY b.number OFFSET 1 LIMIT 1
+            )) AS needs_expiry,
+            CASE WHEN with_backlog THEN (
+                SELECT count(*) FROM (SELECT FROM @schema@.pyramid_outbox_lost AS l WHERE l.stream = listed.name LIMIT counted_rows_max) AS lost
+            ) END AS lost_rows
+        FROM unnest(streams) WITH ORDINALITY AS listed (name, place)
+        LEFT JOIN LATERAL (SELECT * FROM @schema@.pyramid_outbox_streams AS s WHERE s.stream = listed.name LIMIT 1) AS chain ON true
+        LEFT JOIN LATERAL @schema@.pyramid_outbox_last_batch(listed.name) AS last ON true,
+        LATERAL (SELECT CASE WHEN drawn_id >= greatest(last.last_id, last.settling_id) THEN last.id_bound ELSE 0 END AS id) AS bound
+        ORDER BY listed.place
+    LOOP
+        stream := polled.name;
+        sender := polled.sender;
+        claimed_at := polled.claimed_at;
+        other_server := polled.other_server;
+        stream_id := polled.stream_id;
+        last_batch := polled.last_batch;
+        is_at_start := polled.is_at_start;
+        has_waiting := polled.has_waiting;
+        needs_bound := polled.needs_bound;
+        needs_expiry := polled.needs_expiry;
+        lost_rows := polled.lost_rows;
+        IF with_backlog THEN
+            unsent_rows := 0;
+            oldest_age_ms := 0;
+            IF has_waiting OR NOT coalesce(cursors[polled.place] = last_batch, polled.archived_at IS NOT NULL OR last_batch IS NULL) THEN
+                SELECT * INTO unsent_rows, oldest_age_ms FROM @schema@.pyramid_outbox_backlog(stream, cursors[polled.place], polled.id_bound);
+            END IF;
+        END IF;
+        IF polled.place <= own_count OR has_waiting OR lost_rows > 0 THEN
+            RETURN NEXT;
+        END IF;
+    END LOOP;
+END $$;
+
+-- The remaining functions are for people.
+
+-- Lets this database send a stream's rows to the stream with the id `stream_id`. The pusher logs this
+-- call when it is needed. If that stream has no cursor, it gets the rows that are not known to be archived.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_allow(stream text, stream_id bigint) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    stream_name ALIAS FOR $1;
+    target_id ALIAS FOR $2;
+    settings CONSTANT @schema@.pyramid_outbox_settings := @schema@.pyramid_outbox_check();
+BEGIN
+    IF target_id IS NULL OR NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_last_batch(stream_name)) THEN
+        RAISE invalid_parameter_value USING MESSAGE =
+            'pyramid_outbox_allow needs a stream that this outbox has sent, and an id. Copy the call from the pusher''s log';
+    END IF;
+    IF (@schema@.pyramid_outbox_lock(stream_name)).stream_id IS DISTINCT FROM target_id THEN
+        UPDATE @schema@.pyramid_outbox_streams AS chain
+        SET database_id = coalesce(database_id, settings.database_id), stream_id = target_id, has_had_cursor = false, start_number = (
+            SELECT b.number FROM @schema@.pyramid_outbox_batches AS b
+            WHERE b.stream = stream_name AND b.archived_at IS NOT NULL ORDER BY b.number DESC LIMIT 1
+        )
+        WHERE chain.stream = stream_name;
+    END IF;
+    UPDATE @schema@.pyramid_outbox_streams AS chain SET other_server = NULL, inherited_number_max = NULL WHERE chain.stream = stream_name;
+END $$;
+
+-- Turns a copy into a database of its own. It deletes the outbox's rows, which the original sends, and
+-- draws a new identity. Returns how many of the rows were not known to be archived.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_detach() RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+    row_count bigint;
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check_indexes();
+    LOCK TABLE @schema@.pyramid_outbox;
+    SELECT count(*) INTO row_count FROM @schema@.pyramid_outbox_unarchived;
+    IF row_count > 0 AND EXISTS (
+        SELECT FROM @schema@.pyramid_outbox_streams
+        WHERE server = @schema@.pyramid_outbox_server() AND inherited_number_max = 0 AND other_server IS DISTINCT FROM 'older'
+    ) THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE =
+            'this database has been sending, so it may be the original, and ' || row_count || ' of its rows are not archived. '
+            || 'If it is the copy, first run DELETE FROM @schema@.pyramid_outbox';
+    END IF;
+    TRUNCATE @schema@.pyramid_outbox, @schema@.pyramid_outbox_queue, @schema@.pyramid_outbox_lost;
+    UPDATE @schema@.pyramid_outbox_settings SET database_id = NULL;
+    PERFORM @schema@.pyramid_outbox_draw_identity();
+    RETURN row_count;
+END $$;
+
+DECLARE
+    owner CONSTANT oid := (SELECT proowner FROM pg_proc WHERE oid = '@schema@.pyramid_outbox_poll(text[], text[], boolean)'::regprocedure);
+    planted record;
+    function record;
+BEGIN
+    -- A function or a table keeps its owner if another role has created it first.
+    SELECT name, role::regrole INTO planted FROM (
+        SELECT proname, proowner FROM pg_proc WHERE pronamespace = '@schema@'::regnamespace
+        UNION ALL
+        SELECT relname, relowner FROM pg_class WHERE relnamespace = '@schema@'::regnamespace
+    ) AS object (name, role)
+    WHERE name ~ '^pyramid_(outbox|publish$|revision$)' AND NOT pg_has_role(role, owner, 'MEMBER');
+    IF FOUND THEN
+        RAISE insufficient_privilege USING MESSAGE =
+            planted.name || ' belongs to the role ' || planted.role || ', which could run code as the pusher. '
+            || 'Drop it, or, if you trust it, change its owner to ' || owner::regrole;
+    END IF;
+
+    FOR function IN
+        SELECT oid::regprocedure AS signature, proname ~ '_(publish|enqueue|order|dequeue|detach)$' AS is_for_users FROM pg_proc
+        WHERE pronamespace = '@schema@'::regnamespace
+            AND proname ~ '^pyramid_(publish|outbox_(enqueue|order|dequeue|poll|claim|next_batch|records|store_batches|discard|expire|scan|allow|detach))$'
+    LOOP
+        -- With any other schema on the path, a role that can write there could overload a built-in function.
+        -- The statistics of a queue are always out of date, and can make a full scan look cheap.
+        -- The pusher gives up a lock before deadlock_timeout, so that a TRUNCATE never loses a deadlock to it.
+        EXECUTE 'ALTER FUNCTION ' || function.signature || ' SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET jit = off'
+            || CASE WHEN function.is_for_users THEN ''
+                ELSE ' SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET lock_timeout = 500' END;
+    END LOOP;
+END;
