@@ -200,9 +200,10 @@ test-slow: ## run the Writer's slow tests, which `make check` leaves out
 test-sim: ## run the simulation of `make test`, with a quarter of its ordinary seeds
 	SEEDS=10 $(TEST) --test sim
 
-test-smoke: build-with-demo examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt
+test-smoke: build-with-demo examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt and a failover of PostgreSQL
 	$(REFERENCE) --check
 	e2e/tools/run-listed.sh e2e/tests/smoke.txt $(TEST) --test api --test command --test process --test s3
+	$(DATABASE_TESTS) PromotionsWithoutPooler.test_one_pusher_outlasts CommitOrder.test_update_after_the_call
 
 test-crates:
 	$(TEST) $(UNIT_TESTS) --test it --test repo --test sim
@@ -282,9 +283,10 @@ kafka-test: $(if $(BIN),,build) $(PYTHON) $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM) $(
 		'ip link set lo up && $(PYTHON)/bin/python -B -m unittest -v $(TESTS:%=-k %) test_producers test_debezium test_kafka test_round_trips'
 
 # MYSQL=DIRECTORY uses the installation of MySQL in that directory instead of MariaDB.
+DATABASE_TESTS = PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=$(CURDIR)/e2e/tests/http MYSQL=$(abspath $(MYSQL)) \
+	$(PYTHON)/bin/python -B e2e/tests/databases/run.py
 databases-test: build examples-all migration-tools ## test the outbox, the samples and the recipes on real databases, under faults; TESTS="java outbox" selects tests
-	PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=$(CURDIR)/e2e/tests/http MYSQL=$(abspath $(MYSQL)) \
-		$(PYTHON)/bin/python -B e2e/tests/databases/run.py $(TESTS)
+	$(DATABASE_TESTS) $(TESTS)
 
 ##@ Kubernetes on this machine (needs Linux and root)
 

@@ -260,14 +260,15 @@ impl Collector for OutboxCollector {
              stream. Stable",
             backlogs().map(|(labels, backlog)| (labels, backlog.lost_transactions)),
         )?;
-        let throttled = streams.first().map(|_| self.0.is_throttled());
-        scrape.gauges(
-            "outbox_throttled",
-            None,
-            "1 while the pusher polls its outbox less often, because its queries are expensive \
-             for the database. Stable",
-            throttled.map(|it| ([], u64::from(it))),
-        )?;
+        if !streams.is_empty() {
+            scrape.gauge(
+                "outbox_throttled",
+                None,
+                "1 while the pusher polls its outbox less often, because its queries are \
+                 expensive for the database. Stable",
+                u64::from(self.0.is_throttled()),
+            )?;
+        }
         scrape.gauges(
             "outbox_paused",
             None,

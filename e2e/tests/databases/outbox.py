@@ -31,16 +31,16 @@ def headers_of(record):
 
 
 class Pusher:
-    """A pusher without subscriptions. `url` is None if the flags name the database."""
+    """A pusher for the Writer of `pyramid dev` in the directory `data`. `url` is None if the flags name the database."""
 
-    def __init__(self, test, url, *flags, streams="orders", node=None, tls=".pyramid/tls/pusher", writer=f"{HOST}:7400", **options):
+    def __init__(self, test, url, *flags, streams="orders", node=None, writer=f"{HOST}:7400", data=".pyramid", tls=None, **options):
         self.test = test
         self.local_port = next(PORTS)
         self.ops = f"{node.address if node else HOST}:{next(PORTS)}"
         self.log = test.directory / f"pusher-{self.local_port}.log"
         with open(self.log, "w") as log:
             self.process = (node or test).start(
-                "pyramid-pusher", f"--writer={writer}", f"--tls={tls}", f"--store-dir={test.directory}/.pyramid/objects",
+                "pyramid-pusher", f"--writer={writer}", f"--tls={tls or data + '/tls/pusher'}", f"--store-dir={test.directory}/{data}/objects",
                 f"--local-listen=127.0.0.1:{self.local_port}", f"--ops-listen={self.ops}", "--log-format=json",
                 *([f"--outbox={streams}"] if streams else []), *([f"--outbox-url={url}"] if url else []), *flags, stderr=log, **options)
 
@@ -224,7 +224,7 @@ class PooledTest(OutboxTest):
 
     def setUp(self):
         super().setUp()
-        self.pooler = PgBouncer(self, self.server)
+        self.pooler = PgBouncer(self, self.server) if self.is_pooled else None
 
     def url(self, db):
         return self.pooler.database(db.name).url if self.is_pooled else db.url

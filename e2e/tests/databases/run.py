@@ -67,7 +67,8 @@ def run_tests(names):
 def main():
     if os.geteuid() != 0:
         sys.exit("these tests create network namespaces, so they need root")
-    require_programs()
+    if not sys.argv[1:]:
+        require_programs()  # A selected test names what it lacks.
     names = select_tests(sys.argv[1:])
     with postgresql_template():
         failures = run_tests(names)

@@ -62,6 +62,7 @@ class Copies(OutboxTest):
         self.archive()
         self.until("the row is archived", lambda: not self.db.query("SELECT 1 FROM pyramid_outbox_unarchived"))
         self.recreate_stream()
+        self.archive()
         self.publish("waiting")
         self.db.query(pusher.wait_remedy("DESTINATION_CHANGED", "allow"))
         self.wait_sent()

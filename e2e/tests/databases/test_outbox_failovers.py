@@ -8,7 +8,6 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from datetime import UTC, datetime
 
 import psycopg
 from psycopg.types.json import Json
@@ -32,7 +31,8 @@ class Promotions(PooledTest):
 
     def fail_over(self):
         self.server.crash()
-        self.pooler.switch_to(self.standby)
+        if self.is_pooled:
+            self.pooler.switch_to(self.standby)
         self.standby.promote()
         self.server = self.standby
         self.db = PostgreSQLDatabase(self.server, "shop")
@@ -178,9 +178,13 @@ class Restores(PooledTest):
         backup = self.db.dump()
         self.send("nowhere else")
         self.pyramid("stream", "append", "orders", "of another producer")
-        self.archive()
-        [until] = [it["time_ms"] for it in self.records("orders") if it["value"] == "resent"]
-        self.recover_writer(f"--until={datetime.fromtimestamp((until - 1) / 1000, UTC).isoformat(timespec='milliseconds')}")
+        self.writer.kill()
+        self.writer.wait()
+        shutil.copytree(self.directory / ".pyramid", self.directory / "old", symlinks=True, ignore=shutil.ignore_patterns("objects"))
+        self.recover_writer()
+        old_writer = self.run_command("pyramid", "dev", "--data-dir=old", "--object-store=file:.pyramid/objects", "--segment-bytes=16MiB",
+                                      *(f"--{it}listen=127.0.0.1:0" for it in ["", "admin-", "local-"]), timeout=self.deadline_seconds)
+        self.assertIn("handed in", old_writer.stderr)
         self.db.run_script(backup)
         self.send()
 

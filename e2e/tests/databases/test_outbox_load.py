@@ -138,7 +138,7 @@ class Pods(OutboxTest):
 
     def test_expensive_polls_get_rare_and_are_reported(self):
         def is_throttled():
-            return re.search(r"(?m)^pyramid_pusher_outbox_throttled(\{\})? 1", self.api.get(f"http://{pusher.ops}/metrics").text)
+            return re.search(r"(?m)^pyramid_pusher_outbox_throttled 1", self.api.get(f"http://{pusher.ops}/metrics").text)
 
         pusher = self.start_sender()
         self.db.query("""CREATE OR REPLACE FUNCTION pyramid_outbox_check_indexes() RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(0.05)'""")

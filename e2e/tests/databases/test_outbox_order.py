@@ -44,9 +44,10 @@ class CommitOrder(OrderTest):
         self.assert_stream("tea", "milk", "rice", "salt")
 
     def test_immediate_constraints_keep_the_order_of_the_calls(self):
+        self.send("first")
         self.publish_crossed("tea", "milk", setting="SET CONSTRAINTS ALL IMMEDIATE")
         self.send()
-        self.assert_stream("milk", "tea")
+        self.assert_stream("first", "milk", "tea")
 
     def test_serializable_publishers_neither_wait_nor_conflict(self):
         # The first two also race for the identity and the start of the sequence.

@@ -8,10 +8,12 @@ import sys
 import textwrap
 import threading
 from base64 import b64encode
+from contextlib import AbstractContextManager
 from hashlib import sha256
 from unittest import mock
 
 import duckdb
+import httpx
 import psycopg
 import yaml
 from opentelemetry import trace
@@ -332,6 +334,30 @@ class Recipes(TestCase):
             tracing["append"]("orders", "tea")
         with tracing["processing"]("orders", self.records("orders")[0]) as span:
             self.assertEqual(span.parent.trace_id, checkout.get_span_context().trace_id)
+
+    def test_testcontainers_example(self):
+        test = self
+
+        class Container(AbstractContextManager):
+            """Runs the commands of the example as processes, because there is no Docker."""
+
+            def __init__(self, image):
+                self.with_exposed_ports = self.with_kwargs = lambda *_, **__: self
+                self.get_exposed_port = lambda port: port
+                self.exec = lambda command: test.pyramid(*self.arguments(command)[1:])
+
+            def arguments(self, command):
+                return command.replace("/dev/shm/data", ".pyramid").split()
+
+            def with_command(self, command):
+                self.process = test.start("pyramid", *self.arguments(command))
+
+            def __exit__(self, *_):
+                pass
+
+        [code] = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/examples/compose/README.md").read_text())
+        exec(code, {"DockerContainer": Container, "httpx": httpx, "wait_for_logs": lambda _, text: self.until(text, lambda: text in self.logged())})
+        self.assertEqual([it["value"] for it in self.records("orders")], ["tea"])
 
     def test_compose_example_and_reload(self):
         example = ROOT / "docs/examples/compose"

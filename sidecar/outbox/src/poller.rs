@@ -19,7 +19,7 @@ use crate::duty::{Role, TableState};
 use crate::status::{NOT_INSTALLED, Problem, ProblemLog, Status};
 
 /// The sender's interval right after a batch. It grows with the time since the batch.
-const BUSY_INTERVAL: Duration = Duration::from_millis(12);
+const BUSY_INTERVAL: Duration = Duration::from_millis(15);
 const QUIET_TIME_DIVISOR: u32 = 4;
 /// The longest interval of the sender, which keeps it below ten queries per second.
 const IDLE_INTERVAL: Duration = Duration::from_millis(110);
@@ -177,6 +177,7 @@ pub(crate) struct Poller<'a> {
     name: String,
     streams: Vec<Stream>,
     wake: Arc<Notify>,
+    started_at: Instant,
     database_id: Option<String>,
     /// The start of the last poll of all streams, unless a call has failed since.
     backlog_polled_at: Option<Instant>,
@@ -229,6 +230,7 @@ impl<'a> Poller<'a> {
             name: format!("{:016x}", RandomState::new().hash_one(0)),
             streams,
             wake,
+            started_at: Instant::now(),
             database_id: None,
             backlog_polled_at: None,
             last_scan: None,
@@ -285,7 +287,7 @@ impl<'a> Poller<'a> {
             Role::Standby => STANDBY_INTERVAL,
         };
         self.backlog_polled_at
-            .map_or_else(Instant::now, |it| it + interval)
+            .map_or(self.started_at, |it| it + interval)
     }
 
     /// Waits until a poll is due, and the budget allows it.
@@ -317,7 +319,7 @@ impl<'a> Poller<'a> {
     }
 
     async fn poll(&mut self) -> Result<(), Problem> {
-        let mut with_backlog = Instant::now() >= self.backlog_due_at();
+        let mut with_backlog = self.backlog_due_at() <= Instant::now();
         // The revision is checked first, so a claim follows at least one poll.
         if self.backlog_polled_at.is_some() {
             with_backlog |= self.claim(with_backlog).await?;

@@ -517,7 +517,11 @@ BEGIN
     FOREACH stream_name IN ARRAY streams LOOP
         found_marks := ARRAY(
             SELECT mark FROM @schema@.pyramid_outbox_queue
-            WHERE stream = stream_name AND id < (SELECT id_bound FROM @schema@.pyramid_outbox_last_batch(stream_name))
+            WHERE stream = stream_name AND id < (
+                SELECT id_bound FROM @schema@.pyramid_outbox_last_batch(stream_name)
+                -- The other functions ignore a bound that is ahead of the sequence.
+                WHERE greatest(last_id, settling_id) <= (SELECT last_value FROM @schema@.pyramid_outbox_id_seq)
+            )
         );
         row_count := cardinality(found_marks);
         IF row_count > 0 THEN
