@@ -31,7 +31,8 @@ with pool.connection() as db:
 def event_id(record):
     """Returns an id that stays the same if the record is delivered, sent or published again."""
     headers = {it["name"]: it.get("value") for it in record.get("headers", [])}
-    return headers.get("event-id") or headers.get("outbox-mark") or f"{record['offset']}@{record['time_ms']}"
+    stream_id = record["next"].split(":")[0]
+    return headers.get("event-id") or headers.get("outbox-mark") or f"{stream_id}:{record['offset']}@{record['time_ms']}"
 
 
 def publish(db, cause, name, stream, key, value):

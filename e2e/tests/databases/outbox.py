@@ -86,7 +86,8 @@ class Pusher:
     def wait_remedy(self, reason, function, stream="orders"):
         """Returns the call of the function that the error with this reason advises."""
         self.test.until(f"the pusher reports {reason}", lambda: self.metrics(stream).get("error") == reason)
-        errors = [it["error"] for it in self.events(CANNOT_SEND) + self.events("the outbox needs attention") if it["reason"] == reason]
+        errors = [it["error"] for it in self.events(CANNOT_SEND) + self.events("the outbox needs attention")
+                  if it["reason"] == reason and it.get("stream") == stream]
         return re.search(rf"SELECT \S+{function}\(.*?\)", errors[-1])[0]
 
     def wait_idle(self, stream="orders"):
@@ -190,8 +191,9 @@ class OutboxTest(DatabaseTest):
 
     def next_batch(self, cursor):
         """Returns the call that a pusher makes for `orders` with this value of the cursor."""
-        info = self.api.get("/streams/orders").json()["next"].split(":")
-        return f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), {info[0]}, {info[1]}, '{cursor}')"
+        stream_id, epoch, _ = self.api.get("/streams/orders").json()["next"].split(":")
+        target = f"{self.dev['cluster_id']}/{stream_id}"
+        return f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), '{target}', {epoch}, '{cursor}')"
 
     def end(self, stream="orders"):
         return self.api.get(f"/streams/{stream}").json()["next_offset"]

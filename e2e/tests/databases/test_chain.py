@@ -6,6 +6,7 @@ once, in the order of its customer. Without those steps, the user must get the s
 
 import itertools
 import json
+import shutil
 import sys
 from collections import Counter
 
@@ -43,10 +44,23 @@ class Writer:
         self.test = test
         self.address = f"{HOST}:{next(PORTS)}"
         self.data = name
-        test.start_dev(f"--data-dir={name}", f"--listen={self.address}", f"--admin-listen=127.0.0.1:{next(PORTS)}", "--local-listen=127.0.0.1:0", "--expose")
+        self.start()
         self("stream", "create", "orders", "invoices")
         for service in ["billing", "accounting"]:
             self.subscribe(service, INPUTS[service])
+
+    def start(self):
+        self.process = self.test.start_dev(f"--data-dir={self.data}", f"--listen={self.address}", f"--admin-listen=127.0.0.1:{next(PORTS)}",
+                                           "--local-listen=127.0.0.1:0", "--expose", "--archive-interval=10m")
+
+    def recover(self):
+        self.process.kill()
+        self.process.wait()
+        (self.test.directory / self.data / "identity").unlink()
+        for name in ["wal", "checkpoint"]:
+            shutil.rmtree(self.test.directory / self.data / name, ignore_errors=True)
+        self("recover", "--take-over", "--allow-loss", "--segment-bytes=16MiB")
+        self.start()
 
     def __call__(self, *arguments):
         return self.test.pyramid(*arguments, f"--data-dir={self.data}")
@@ -116,7 +130,22 @@ class Chain(TestCase):
         self.shop = self.services["shop"]
         self.sell()
         self.settle()
-        self.assertEqual(getattr(self, event)(self.services[kind]) or self.outcome(), "exact" if follows_guides else WITHOUT_STEPS[event, kind])
+        self.assertEqual(getattr(self, event)(self.services[kind]) or self.outcome(), "exact" if follows_guides else WITHOUT_STEPS.get((event, kind), "exact"))
+
+    def test_ids_survive_a_recovery_of_the_writer(self):
+        self.run_cell("recovery", "billing", follows_guides=True)
+
+    def recovery(self, billing):
+        """The Writer loses orders and invoices that both consumers have applied. Billing is replayed, and accounting moved."""
+        self.writer("drain")
+        self.writer("drain", "--undo")
+        self.sell()
+        self.settle()
+        self.writer.recover()
+        self.replay(billing)
+        self.until("accounting halts", lambda: "DIVERGED" in self.writer("sub", "halted", "accounting"))
+        self.until("accounting is moved", lambda: self.run_command(
+            "pyramid", "sub", "halted", "accounting", "--move", "--reason=ids", "--yes", f"--data-dir={self.writer.data}").returncode == 0)
 
     def new_orders(self):
         return [(customer, next(self.numbers)) for customer in CUSTOMERS * 2]
@@ -261,6 +290,7 @@ class Chain(TestCase):
 
 for cell in itertools.product(EVENTS, INPUTS):
     name = "test_{}_of_{}".format(*cell)
-    setattr(Chain, name, lambda self, cell=cell: self.run_cell(*cell, follows_guides=True))
+    setattr(Chain, f"{name}_without_steps", lambda self, cell=cell: self.run_cell(*cell, follows_guides=False))
+    # A cell that is exact without any step, and so without ids that could hide a repeat, needs no second run.
     if cell in WITHOUT_STEPS:
-        setattr(Chain, f"{name}_without_steps", lambda self, cell=cell: self.run_cell(*cell, follows_guides=False))
+        setattr(Chain, name, lambda self, cell=cell: self.run_cell(*cell, follows_guides=True))

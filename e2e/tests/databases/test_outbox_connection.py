@@ -286,7 +286,7 @@ class Strangers(OutboxTest):
     def test_stranger_can_take_no_lock_of_the_outbox(self):
         self.send("tea")
         with self.stranger.connect() as connection:
-            for call in ["lock('orders')", "claim('{orders}', 'me', NULL)", "detach()", "allow('orders', 1)", "draw_identity()"]:
+            for call in ["lock('orders')", "claim('{orders}', 'me', NULL)", "detach()", "allow('orders', 'a/7')", "draw_identity()"]:
                 self.assertRaises(psycopg.errors.InsufficientPrivilege, connection.execute, f"SELECT pyramid_outbox_{call}")
         self.assertEqual(self.db.query("SELECT proname FROM pg_proc WHERE proname ~ '^pyramid_(outbox|publish)' AND (prosrc ~ 'advisory' OR prosecdef)"), [])
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -73,6 +74,29 @@ class Copies(OutboxTest):
         self.wait_for_records(2)
         self.assert_stream("waiting", "later")
 
+    def test_one_call_allows_a_new_writer_for_all_streams(self):
+        streams = ["orders", "payments", "never-sent"]
+        self.pyramid("stream", "create", *streams[1:])
+        self.publish("old", stream="payments")
+        pusher = self.start_pusher(streams="orders,payments")
+        self.publish("old")
+        self.wait_sent("payments")
+        self.wait_sent()
+        pusher.kill()
+        self.publish("waiting", stream="never-sent")
+
+        self.writer.kill()
+        self.writer.wait()
+        shutil.rmtree(self.directory / ".pyramid")
+        self.start_writer()
+        self.pyramid("stream", "create", *streams)
+        pusher = self.start_pusher(streams=",".join(streams))
+        calls = [pusher.wait_remedy("DESTINATION_CHANGED", "allow", it) for it in streams]
+        self.assertEqual([self.end(it) for it in streams], [0, 0, 0])
+        self.db.query(calls[0])
+        for stream in streams:
+            self.wait_for_records(1, stream)
+
     def test_clone_stops_once_the_original_sends_again(self):
         original = self.start_pusher()
         self.publish("tea")
@@ -99,6 +123,19 @@ class Copies(OutboxTest):
         original.wait_idle()
         pusher.wait_idle()
         self.assert_stream("tea", "first row of the clone", "milk", "rice", "own row")
+
+    def test_restart_before_the_clone_does_not_stop_the_original(self):
+        self.send("first")
+        self.server.crash()
+        self.server.start(self.server.data)
+        clone = self.copy("clone")
+        pusher = self.start_pusher(db=clone)
+        self.publish("of the clone", db=clone)
+        self.wait_sent(db=clone)
+        self.until("the batch is confirmed", lambda: clone.value("SELECT inherited_number_max = 0 FROM pyramid_outbox_streams"))
+        self.start_pusher()
+        self.publish("tea")
+        self.assertIn("so this database has stopped", pusher.wait_error("SECOND_DATABASE"))
 
     def test_idle_clone_stops_before_its_first_row(self):
         self.start_pusher()

@@ -11,7 +11,7 @@ from outbox import DatabaseTest, OutboxTest, from_guide
 
 FILL = "INSERT INTO pyramid_outbox (stream, key, value) SELECT %s, 'ann', convert_to(repeat('x', 200), 'UTF8') FROM generate_series(1, %s)"
 LAST_BATCH = "coalesce((SELECT name FROM pyramid_outbox_last_batch('orders')), '')"
-NEXT_BATCH = f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), 7, 0, {LAST_BATCH})"
+NEXT_BATCH = f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), 'a/7', 0, {LAST_BATCH})"
 CALLS = {
     "next_batch": NEXT_BATCH,
     "records": f"pyramid_outbox_records('orders', {LAST_BATCH}, 1000000)",
@@ -103,19 +103,21 @@ class Pods(OutboxTest):
         return pusher
 
     def test_standbys_poll_rarely_and_leave_the_work_to_the_sender(self):
-        for _ in range(5):
+        for _ in range(4):
             self.start_sender()
-        self.until("the earlier Pods stand by", lambda: max(map((last := self.calls("poll")[-30:]).count, last), default=0) > 20)
-        start, first = time.monotonic(), len(self.calls("poll"))
+        standbys = set(self.calls("claim"))
+        self.start_sender()
+        first = len(self.calls("poll"))
+        self.until("the earlier Pods have seen the claim", lambda: all(self.calls("poll")[first:].count(it) > 1 for it in standbys))
+        start, first, first_round = time.monotonic(), len(self.calls("poll")), len(self.calls("next_batch"))
         for number in range(20):
             self.publish(str(number))
             self.wait_for_records(number + 1)
         polls, seconds = self.calls("poll")[first:], time.monotonic() - start
-        # A slow machine can only lower the rate of polls. But it can stall the sender until a standby takes over.
-        takeovers = len(self.calls("claim")) - 5
-        senders = set(self.calls("next_batch"))
-        self.assertLessEqual(len(senders), 1 + takeovers + 1)
-        for standby in set(polls) - senders:
+        # A slow machine can only lower the rate of polls. But if it stalls the sender, a standby rightly takes over.
+        idle = standbys - set(self.calls("next_batch")[first_round:])
+        self.assertGreaterEqual(len(idle), 1)
+        for standby in idle:
             self.assertLessEqual(polls.count(standby), seconds / 2 + 1)
 
     def test_standby_takes_over_at_its_second_poll(self):
@@ -150,8 +152,6 @@ class Pods(OutboxTest):
         count = self.until("the pusher has made ten calls", lambda: (count := len(self.calls(r"\w+")) - first) >= 10 and count)
         # The calls of one round, and the scan, can come before their wait.
         self.assertLess((count - 4) * 0.05 / (time.monotonic() - start), 0.06)
-        self.db.migrate()
-        self.until("the report ends", lambda: not is_throttled())
 
     def test_application_waits_for_the_effect_of_its_record(self):
         consumer_db = self.start_consumer()

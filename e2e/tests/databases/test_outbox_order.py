@@ -4,7 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from fixtures import PostgreSQLDatabase, program, run
-from outbox import BELOW_BOUND, OutboxTest
+from outbox import BELOW_BOUND, OUTBOX_TABLES, OutboxTest
 
 PUBLISH = "SELECT pyramid_publish('orders', 'ann', %s::text)"
 
@@ -50,7 +50,7 @@ class CommitOrder(OrderTest):
         self.assert_stream("first", "milk", "tea")
 
     def test_serializable_publishers_neither_wait_nor_conflict(self):
-        # The first two also race for the identity and the start of the sequence.
+        # The first transactions also race for the identity.
         for isolation in ["READ COMMITTED", "SERIALIZABLE"]:
             connections = [self.enterContext(self.db.connect()) for _ in range(3)]
             for connection in connections * 2:
@@ -92,6 +92,12 @@ class Triggers(OrderTest):
         self.db.query("INSERT INTO pyramid_outbox (stream, value) VALUES ('orders', 'inserted')")
         self.send()
         self.assert_stream(*expected, "replica", "own mark", "inserted")
+
+    def test_first_row_gets_an_identity_whichever_trigger_is_disabled(self):
+        for table in ["pyramid_outbox_queue", "pyramid_outbox"]:
+            self.db.query(f"TRUNCATE {OUTBOX_TABLES}; ALTER TABLE {table} DISABLE TRIGGER USER")
+            self.send("tea", "milk")
+        self.assert_stream(*["tea", "milk"] * 2)
 
     def test_rows_that_change_while_triggers_are_disabled(self):
         self.pyramid("stream", "create", "payments")
@@ -180,6 +186,20 @@ class Bound(OrderTest):
             self.raise_bound("salt")
         self.assertEqual([it["value"] for it in self.records("orders")].count("COMMIT PREPARED 'late'"), 1)
         self.assertEqual((self.end(), pusher.events(BELOW_BOUND)), (11, []))
+
+    def test_prepared_transaction_is_sent_once_across_a_failover(self):
+        self.send("first")
+        self.db.run_script("BEGIN; SELECT pyramid_publish('orders', value => 'prepared'); PREPARE TRANSACTION 'late'")
+        standby = self.server.lagging_standby()
+        self.db.query("COMMIT PREPARED 'late'")
+        self.send()
+        self.server.fail_over(standby)
+        self.send("tea")
+        self.assertEqual(len(self.lost_marks()), 1)
+        self.db.query("COMMIT PREPARED 'late'")
+        self.send("milk")
+        self.assert_stream("first", "prepared", "tea", "milk")
+        self.assertEqual(self.lost_marks(), [])
 
     def test_corrected_stream_is_not_below_the_bound(self):
         self.publish("tea", "milk", stream="typo")

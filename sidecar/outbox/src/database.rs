@@ -69,7 +69,8 @@ pub(crate) struct Chain<'a> {
     pub(crate) stream: &'a str,
     /// The identity of the database, as the last poll has found it.
     pub(crate) database_id: &'a str,
-    pub(crate) stream_id: u64,
+    /// The stream that gets the rows, as `CLUSTER_ID/STREAM_ID`.
+    pub(crate) target: &'a str,
     pub(crate) epoch: u64,
 }
 
@@ -378,10 +379,10 @@ impl Chain<'_> {
     /// Returns the arguments for the stream, the identity and the target.
     fn arguments(self) -> String {
         format!(
-            "{}, {}::pg_catalog.uuid, {}::pg_catalog.int8, {}::pg_catalog.numeric",
+            "{}, {}::pg_catalog.uuid, {}, {}::pg_catalog.numeric",
             literal(self.stream),
             literal(self.database_id),
-            self.stream_id,
+            literal(self.target),
             self.epoch
         )
     }
@@ -405,10 +406,10 @@ fn batch_work(batch: &PendingBatch) -> Work {
     }
 }
 
-/// Returns the statement that lets this database send a stream's rows to the stream with this id.
-fn allow_call(schema: &str, stream: &str, stream_id: u64) -> String {
+/// Returns the statement that lets this database send a stream's rows to `target`.
+fn allow_call(schema: &str, stream: &str, target: &str) -> String {
     let stream = stream.replace('\'', "''");
-    format!("SELECT {schema}.pyramid_outbox_allow('{stream}', {stream_id})")
+    format!("SELECT {schema}.pyramid_outbox_allow('{stream}', '{target}')")
 }
 
 fn parse_successor(
@@ -416,7 +417,7 @@ fn parse_successor(
     schema: &str,
     chain: Chain<'_>,
 ) -> Result<Successor, Problem> {
-    let allow = || allow_call(schema, chain.stream, chain.stream_id);
+    let allow = || allow_call(schema, chain.stream, chain.target);
     let text = |column| required::<String>(row, column);
     match text("outcome")?.as_str() {
         "batch" => Ok(Successor::Batch(PendingBatch {
@@ -445,7 +446,7 @@ fn parse_successor(
             format!(
                 "this outbox has sent to another stream, or to another Writer; if this database is \
                  a copy, run SELECT {schema}.pyramid_outbox_detach(); if it is the original, and \
-                 this stream replaces the old stream, run {}",
+                 should send to this stream, run {}",
                 allow()
             ),
         )),
@@ -527,7 +528,7 @@ fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStream, Proble
                 "a newer database with the same identity has also sent records, which \
                  pyramid_outbox_lost lists; this database continues to send; detach the copy, or \
                  shut this database down if it is an old primary; to end this report, run {}",
-                allow_call(schema, &stream, required(row, "stream_id")?)
+                allow_call(schema, &stream, &required::<String>(row, "target")?)
             ),
         )),
         Some(_) | None => None,

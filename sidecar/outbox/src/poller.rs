@@ -261,6 +261,17 @@ impl<'a> Poller<'a> {
         }
     }
 
+    /// Returns the role that sets the budget. It stays while a sender fails, so a sender resumes quickly.
+    fn named_role(&self) -> Role {
+        let is_named = self.streams.iter().any(|it| it.role == Role::Sender);
+        if is_named {
+            Role::Sender
+        } else {
+            Role::Standby
+        }
+    }
+
+    /// Returns the role that sets the intervals.
     fn role(&self) -> Role {
         let is_sender = self.streams.iter().any(Stream::is_sending);
         if is_sender {
@@ -307,7 +318,7 @@ impl<'a> Poller<'a> {
         // A standby that takes over gets the larger share, which shortens the wait.
         let waited = sleep(delay);
         let claimed = async {
-            while self.role() == Role::Sender || !self.wants_claim() {
+            while self.named_role() == Role::Sender || !self.wants_claim() {
                 self.wake.notified().await;
             }
         };
@@ -344,7 +355,7 @@ impl<'a> Poller<'a> {
         for ((stream, _), polled) in streams.zip(&poll.streams) {
             stream.publish(&self.name, &poll, polled, started_at);
         }
-        self.database.set_role(self.role());
+        self.database.set_role(self.named_role());
 
         if with_backlog {
             self.backlog_polled_at = Some(started_at);

@@ -235,12 +235,12 @@ impl<'a> Sender<'a> {
         let mut scan = Scan::new(route, &cursor_name, shared.host.read_budget());
         let mut search = None;
         let result = loop {
-            let (stream_id, epoch) = self.target.history();
+            let history = self.target.history();
             let chain = Chain {
                 stream,
                 database_id: &polled.database_id,
-                stream_id,
-                epoch,
+                target: &history.target,
+                epoch: history.epoch,
             };
             if let Some(search) = &mut search
                 && let Some(turn) = self.interrupt_search(route, search).await?

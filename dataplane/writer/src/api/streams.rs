@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use pyramid_protocol::limits::{NAME_BYTES_MAX, producer_batches_max};
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
@@ -60,6 +61,7 @@ pub(crate) fn stream_info(
         cursor_count: stream.cursors.len() as u64,
         has_lost_cursors: stream.cursors.has_lost(),
         archived_offset: None,
+        cluster_id: Bytes::new(),
         erasure: member.shipper.erasure_progress(stream),
     }
 }
@@ -142,6 +144,7 @@ pub(super) async fn get(
             .filter(|stream| caller.can_see(stream));
         let stream = stream.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
         Ok(pb::StreamInfo {
+            cluster_id: state.cluster_id().into_iter().flatten().collect(),
             archived_offset: archived.and_then(|it| it.end_of(stream)).map(Offset::get),
             ..stream_info(member, state, live, stream, recovery_point_ms)
         })

@@ -26,6 +26,26 @@ pub(super) enum Position {
     At(String),
 }
 
+/// Which stream a name stands for, and its history.
+#[derive(Clone, Debug, Default)]
+pub(super) struct History {
+    /// `CLUSTER_ID/STREAM_ID`, which no recovery changes.
+    pub(super) target: String,
+    pub(super) epoch: u64,
+    stream_id: u64,
+}
+
+impl History {
+    fn new(info: &pb::StreamInfo) -> Self {
+        let digits = info.cluster_id.iter().map(|byte| format!("{byte:02x}"));
+        Self {
+            target: format!("{}/{}", digits.collect::<Vec<_>>().concat(), info.stream_id),
+            epoch: info.epoch,
+            stream_id: info.stream_id,
+        }
+    }
+}
+
 /// What the Writer has last returned.
 struct Listing {
     position: Position,
@@ -41,8 +61,7 @@ pub(super) struct Target {
     listing: Option<Listing>,
     /// The last known value of the cursor, which stays during a pause or an outage.
     last_value: Option<String>,
-    /// The stream's id and the Writer's epoch.
-    history: (u64, u64),
+    history: History,
     pause: Pause,
     /// The append session, and the time of its last use.
     session: Option<(AppendSession, Instant)>,
@@ -61,9 +80,9 @@ impl Target {
         }
     }
 
-    /// Returns the stream's id and the Writer's epoch, from before the position that a round uses.
-    pub(super) fn history(&self) -> (u64, u64) {
-        self.history
+    /// Returns the history from before the position that a round uses.
+    pub(super) fn history(&self) -> History {
+        self.history.clone()
     }
 
     pub(super) fn last_value(&self) -> Option<&str> {
@@ -109,8 +128,7 @@ impl Target {
         let mut has_history = with_history || self.pause != Pause::Off;
         let listed = loop {
             if has_history {
-                let info = get_stream(route).await?;
-                self.history = (info.stream_id, info.epoch);
+                self.history = History::new(&get_stream(route).await?);
             }
             let listed = route.client.list_cursors(&route.stream).await?;
             let shows_pause = listed.iter().any(|it| it.name == PAUSE_CURSOR);
@@ -139,7 +157,7 @@ impl Target {
 
     async fn update_pause(&mut self, route: &Route, listed: &[pb::Cursor]) -> Result<(), Problem> {
         let epoch = get_stream(route).await?.epoch;
-        self.pause.update(self.history.1, listed, epoch);
+        self.pause.update(self.history.epoch, listed, epoch);
         if let Pause::Lost { value, .. } = self.pause.clone() {
             let update = cursor_update(PAUSE_CURSOR, String::new(), value.clone());
             if self.append_if(route, update, Bytes::new()).await? {
@@ -190,7 +208,7 @@ impl Target {
     ) -> Result<bool, Problem> {
         let request = pb::AppendRequest {
             stream: route.stream.clone(),
-            stream_id: Some(self.history.0),
+            stream_id: Some(self.history.stream_id),
             records,
             cursor: Some(update),
             ..pb::AppendRequest::default()

@@ -18,6 +18,7 @@ DECLARE
     content_bytes bigint := length(value);
     header_totals record;
     problem text;
+    has_fired boolean;
 BEGIN
     IF pg_typeof(key) = 'bytea'::regtype THEN
         key_bytes := coalesce(key::text::bytea, '');
@@ -68,7 +69,14 @@ BEGIN
             'pyramid_publish: the outbox is incomplete. Retry when the dump is loaded, or apply `pyramid sql` again';
     END IF;
 
-    INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers) VALUES (stream, key_bytes, value, headers);
+    INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers) VALUES (stream, key_bytes, value, headers)
+    RETURNING is_tracked INTO has_fired;
+    -- The triggers are disabled, so this function must draw the identity for a first row.
+    IF NOT has_fired THEN
+        PERFORM @schema@.pyramid_outbox_draw_identity()
+        WHERE NOT EXISTS (SELECT FROM @schema@.pyramid_outbox WHERE mark <> current_setting('pyramid.new_mark')::uuid)
+            AND NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_settings WHERE is_only_row AND database_id IS NOT NULL);
+    END IF;
     RETURN current_setting('pyramid.new_mark');
 END $$;
 
@@ -132,9 +140,16 @@ END $$;
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_enqueue() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     IF NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_settings WHERE is_only_row AND database_id IS NOT NULL) THEN
-        -- The identity is drawn at the commit, so that concurrent transactions do not wait for this one.
-        IF NOT EXISTS (SELECT FROM @schema@.pyramid_outbox) THEN
+        IF EXISTS (SELECT FROM @schema@.pyramid_outbox) THEN
+            NULL;  -- The pusher stops, and reports that the identity is missing.
+        ELSIF EXISTS (
+            SELECT FROM pg_trigger
+            WHERE tgrelid = '@schema@.pyramid_outbox_queue'::regclass AND tgname = 'pyramid_outbox_order' AND tgenabled = 'A'
+        ) THEN
+            -- The next trigger draws the identity, so that concurrent transactions do not wait for this one.
             PERFORM set_config('pyramid.needs_identity', 'on', true);
+        ELSE
+            PERFORM @schema@.pyramid_outbox_draw_identity();
         END IF;
     END IF;
     -- The bound of the scans relies on a transaction having its own id before it draws the id of a row.
@@ -187,6 +202,13 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
+
+-- A role without UPDATE on the sequence cannot start it, so the migration does that for a new outbox.
+IF (SELECT NOT is_called FROM @schema@.pyramid_outbox_id_seq) THEN
+    PERFORM FROM @schema@.pyramid_outbox_settings FOR UPDATE;
+    PERFORM setval('@schema@.pyramid_outbox_id_seq', (date_part('epoch', clock_timestamp()) * 1000000)::bigint)
+    FROM @schema@.pyramid_outbox_id_seq WHERE NOT is_called;
+END IF;
 
 -- These statements lock the tables against the application, so they run only if they are needed.
 DECLARE

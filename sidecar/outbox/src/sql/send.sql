@@ -34,11 +34,13 @@ BEGIN
     RETURN settings;
 END $$;
 
--- Identifies this run of the server, and this copy of the tables.
+-- Identifies this copy of the tables, and after a space, this run of the server.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_server() RETURNS text STABLE LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN concat_ws(' ', (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint,
-        (SELECT oid FROM pg_database WHERE datname = current_database()), '@schema@.pyramid_outbox_streams'::regclass::oid);
+    RETURN concat(
+        (SELECT oid FROM pg_database WHERE datname = current_database()), '/', '@schema@.pyramid_outbox_streams'::regclass::oid,
+        ' ', (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint
+    );
 END $$;
 
 -- Lets one transaction at a time change a chain, and returns the stream's row. The application's
@@ -60,8 +62,13 @@ BEGIN
     END LOOP;
     IF chain.server IS DISTINCT FROM this_server THEN
         UPDATE @schema@.pyramid_outbox_streams
-        SET server = this_server, inherited_number_max = NULL,
-            server_since = greatest(server_since + 1, (date_part('epoch', clock_timestamp()) * 1000)::bigint)
+        SET server = this_server, inherited_number_max = NULL, server_since = greatest(
+            -- The random part separates two standbys that are both promoted.
+            server_since + 1 + floor(random() * 100)::bigint,
+            -- A quiet stream notices a restart late, and must not seem newer than a clone for that.
+            (1000 * date_part('epoch', CASE WHEN split_part(server, ' ', 1) = split_part(this_server, ' ', 1)
+                THEN pg_postmaster_start_time() ELSE clock_timestamp() END))::bigint
+        )
         WHERE stream = stream_name RETURNING * INTO chain;
     END IF;
     RETURN chain;
@@ -151,7 +158,7 @@ BEGIN
     END LOOP;
 END $$;
 
--- Ends a chain at `base`. The rows of the later batches wait again.
+-- Ends a chain at `base`. The stream lacks the later batches, so their rows wait again.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_cut(stream_name text, base bigint) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     removed_marks uuid[];
@@ -160,6 +167,7 @@ BEGIN
     SELECT array_agg(mark ORDER BY number, place) INTO removed_marks FROM removed, unnest(marks) WITH ORDINALITY AS listed (mark, place);
     IF removed_marks IS NOT NULL THEN
         PERFORM @schema@.pyramid_outbox_put_first(stream_name, removed_marks);
+        DELETE FROM @schema@.pyramid_outbox_lost WHERE stream = stream_name AND mark = ANY (removed_marks);
     END IF;
 END $$;
 
@@ -190,6 +198,7 @@ DECLARE
     is_settled CONSTANT boolean := @schema@.pyramid_outbox_is_settled(base.settling_xid);
     first_id bigint;
     waiting uuid[];
+    sent uuid[];
     strays uuid[];
 BEGIN
     -- After a move by logical replication, the sequence can be behind the ids of the copied rows.
@@ -214,6 +223,19 @@ BEGIN
     IF is_settled THEN
         next.settling_id := drawn_id;
         next.settling_xid := pg_current_xact_id();
+    END IF;
+
+    -- A standby can have a transaction as prepared, and commit it after the catch-up has listed it as lost.
+    -- The chain has its rows already.
+    sent := ARRAY(
+        SELECT listed.mark FROM unnest(waiting) AS listed (mark)
+        WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream)
+            AND (SELECT true FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream AND mark = listed.mark)
+    );
+    IF cardinality(sent) > 0 THEN
+        DELETE FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream AND mark = ANY (sent);
+        PERFORM @schema@.pyramid_outbox_take(base.stream, sent);
+        waiting := ARRAY(SELECT mark FROM unnest(waiting) WITH ORDINALITY AS listed (mark, place) WHERE mark <> ALL (sent) ORDER BY place);
     END IF;
 
     SELECT array_agg(mark ORDER BY place) FILTER (WHERE fits), max(total_bytes) FILTER (WHERE fits), count(*)
@@ -249,7 +271,7 @@ BEGIN
     END IF;
 END $$;
 
--- Takes the cursor of the identity `caller_id` in the stream `target_id`, whose value is empty if the
+-- Takes the cursor of the identity `caller_id` in the stream `new_target`, whose value is empty if the
 -- cursor is missing. Returns one of these outcomes:
 --   batch           append the batch `batch_name`, and call again at once if `has_more` is set
 --   nothing         the stream has all rows
@@ -257,17 +279,18 @@ END $$;
 --   unknown_cursor  the chain, which has the numbers `oldest_number` to `last_number`, lacks the cursor's batch
 --   vanished        the cursor is missing although it once existed
 --   other_identity  the database has been reset since the caller's last poll
---   other_target    the rows were sent to another stream
+--   other_target    the outbox has sent to another stream, or only to other Writers
 --   other_stream    this stream has no chain yet, and the chain of `other_stream` has the cursor's batch
 --   older_server    a database on an older server has the same identity, and is sending
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_batch(
-    stream_name text, caller_id uuid, target_id bigint, target_epoch numeric, cursor_value text,
+    stream_name text, caller_id uuid, new_target text, target_epoch numeric, cursor_value text,
     OUT outcome text, OUT base_name text, OUT batch_name text, OUT row_count bigint, OUT bytes bigint, OUT first_mark uuid,
     OUT has_more boolean, OUT oldest_number bigint, OUT last_number bigint, OUT other_stream text
 ) LANGUAGE plpgsql AS $$
 DECLARE
     bytes_max CONSTANT integer := 524288;
     drawn_id CONSTANT bigint := (SELECT last_value FROM @schema@.pyramid_outbox_id_seq);
+    cluster_id CONSTANT text := split_part(new_target, '/', 1);
     -- The number of the cursor's batch, and the server that has formed the batch.
     cursor_parts CONSTANT text[] := regexp_match(replace(cursor_value, '-', ''), '^([0-9]{1,18})[:][0-9a-f]{8}([0-9a-f]{12})');
     cursor_server CONSTANT bigint := ('x' || cursor_parts[2])::bit(48)::bigint;
@@ -300,10 +323,20 @@ BEGIN
         VALUES (stream_name, 0, '0:' || left(encode(sha256(convert_to(caller_id || ' ' || stream_name, 'UTF8')), 'hex'), 32)::uuid, 0, '{}', now())
         RETURNING * INTO last;
     END IF;
-    -- A chain that has batches but no target was renamed.
-    IF coalesce(chain.stream_id <> target_id, last.number > 0) THEN
-        outcome := 'other_target';
-        RETURN;
+    IF chain.target IS DISTINCT FROM new_target THEN
+        IF EXISTS (
+            SELECT FROM @schema@.pyramid_outbox_streams
+            WHERE split_part(target, '/', 1) = cluster_id AND replaced_cluster_id = split_part(chain.target, '/', 1)
+        ) THEN
+            PERFORM @schema@.pyramid_outbox_allow(stream_name, new_target);
+            chain := @schema@.pyramid_outbox_lock(stream_name);
+        -- A chain that has batches but no target was renamed.
+        ELSIF chain.target IS NOT NULL OR last.number > 0
+            OR NOT (SELECT bool_or(split_part(target, '/', 1) = cluster_id) FROM @schema@.pyramid_outbox_streams)
+        THEN
+            outcome := 'other_target';
+            RETURN;
+        END IF;
     END IF;
 
     base := @schema@.pyramid_outbox_number(stream_name, cursor_value);
@@ -346,8 +379,8 @@ BEGIN
         outcome := CASE WHEN batch_name IS NULL THEN 'nothing' ELSE 'batch' END;
         -- The next call notes that the stream has this server's first batch.
         has_more := has_more OR cursor_server IS DISTINCT FROM chain.server_since;
-        IF batch_name IS NOT NULL AND chain.stream_id IS NULL THEN
-            UPDATE @schema@.pyramid_outbox_streams SET database_id = caller_id, stream_id = target_id WHERE stream = stream_name;
+        IF batch_name IS NOT NULL AND chain.target IS NULL THEN
+            UPDATE @schema@.pyramid_outbox_streams SET database_id = caller_id, target = new_target WHERE stream = stream_name;
         END IF;
         RETURN;
     END IF;
@@ -400,7 +433,7 @@ END $$;
 -- was read while this server was already running. Returns how many of the batches the chain has now,
 -- and how many of their records have no row.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_store_batches(
-    stream_name text, caller_id uuid, target_id bigint, target_epoch numeric, cursor_value text, batches jsonb,
+    stream_name text, caller_id uuid, new_target text, target_epoch numeric, cursor_value text, batches jsonb,
     OUT known_count integer, OUT lost_count integer
 ) LANGUAGE plpgsql AS $$
 DECLARE
@@ -427,7 +460,9 @@ BEGIN
 
         INSERT INTO @schema@.pyramid_outbox_lost (stream, mark, record_offset)
         SELECT stream_name, listed.mark, batch.first_offset + place - 1 FROM unnest(batch.marks) WITH ORDINALITY AS listed (mark, place)
-        WHERE (SELECT true FROM @schema@.pyramid_outbox WHERE mark = listed.mark) IS NULL
+        WHERE (SELECT true FROM @schema@.pyramid_outbox WHERE mark = listed.mark AND is_tracked IS TRUE) IS NULL
+            -- A prepared transaction has committed since the last statement.
+            OR (SELECT true FROM @schema@.pyramid_outbox_queue WHERE mark = listed.mark)
         ON CONFLICT DO NOTHING;
         GET DIAGNOSTICS added_count = ROW_COUNT;
         lost_count := lost_count + added_count;
@@ -435,7 +470,7 @@ BEGIN
 
     -- The earlier server's last append may still be in the network.
     UPDATE @schema@.pyramid_outbox_streams
-    SET database_id = caller_id, stream_id = coalesce(stream_id, target_id), has_had_cursor = true, epoch = target_epoch,
+    SET database_id = caller_id, target = coalesce(target, new_target), has_had_cursor = true, epoch = target_epoch,
         inherited_number_max = split_part(cursor_value, ':', 1)::bigint + 1
     WHERE stream = stream_name AND known_count > 0 AND (inherited_number_max IS NULL OR epoch <> target_epoch);
 END $$;
@@ -551,8 +586,9 @@ BEGIN
     END IF;
     -- All callers lock the rows in the same order.
     FOR stream_name IN SELECT unnest(streams) COLLATE "C" ORDER BY 1 LOOP
-        INSERT INTO @schema@.pyramid_outbox_streams AS chain (stream, sender, claimed_at) VALUES (stream_name, new_sender, now())
-        ON CONFLICT (stream) DO UPDATE SET sender = new_sender, claimed_at = now() WHERE old_sender IS NULL OR chain.sender = old_sender;
+        PERFORM @schema@.pyramid_outbox_lock(stream_name);
+        UPDATE @schema@.pyramid_outbox_streams SET sender = new_sender, claimed_at = now()
+        WHERE stream = stream_name AND (old_sender IS NULL OR sender = old_sender);
     END LOOP;
 END $$;
 
@@ -618,7 +654,7 @@ END $$;
 -- the caller has read, or NULL. `with_backlog` adds the counts, and other streams that have rows to report.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_poll(streams text[], cursors text[], with_backlog boolean)
 RETURNS TABLE (
-    stream text, database_id uuid, sender text, claimed_at timestamptz, other_server text, stream_id bigint, last_batch text,
+    stream text, database_id uuid, sender text, claimed_at timestamptz, other_server text, target text, last_batch text,
     is_at_start boolean, has_waiting boolean, needs_bound boolean, needs_expiry boolean,
     unsent_rows bigint, oldest_age_ms bigint, lost_rows bigint
 ) STABLE LANGUAGE plpgsql AS $$
@@ -635,7 +671,7 @@ BEGIN
     END IF;
     database_id := settings.database_id;
     FOR polled IN
-        SELECT listed.name, listed.place, chain.sender, chain.claimed_at, chain.other_server, chain.stream_id,
+        SELECT listed.name, listed.place, chain.sender, chain.claimed_at, chain.other_server, chain.target,
             last.name AS last_batch, last.number, last.number_bound, last.archived_at, bound.id AS id_bound,
             coalesce(last.number = chain.start_number, true) AS is_at_start,
             EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(listed.name, bound.id, 1)) AS has_waiting,
@@ -659,7 +695,7 @@ BEGIN
         sender := polled.sender;
         claimed_at := polled.claimed_at;
         other_server := polled.other_server;
-        stream_id := polled.stream_id;
+        target := polled.target;
         last_batch := polled.last_batch;
         is_at_start := polled.is_at_start;
         has_waiting := polled.has_waiting;
@@ -681,27 +717,26 @@ END $$;
 
 -- The remaining functions are for people.
 
--- Lets this database send a stream's rows to the stream with the id `stream_id`. The pusher logs this
--- call when it is needed. If that stream has no cursor, it gets the rows that are not known to be archived.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_allow(stream text, stream_id bigint) RETURNS void LANGUAGE plpgsql AS $$
+-- Lets this database send a stream's rows to `new_target`. The pusher logs this call when it is needed. If the
+-- target has no cursor, it gets the rows that are not known to be archived.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_allow(stream_name text, new_target text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    stream_name ALIAS FOR $1;
-    target_id ALIAS FOR $2;
     settings CONSTANT @schema@.pyramid_outbox_settings := @schema@.pyramid_outbox_check();
 BEGIN
-    IF target_id IS NULL OR NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_last_batch(stream_name)) THEN
+    IF NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_last_batch(stream_name) WHERE new_target ~ '^[0-9a-f]+/[0-9]+$') THEN
         RAISE invalid_parameter_value USING MESSAGE =
-            'pyramid_outbox_allow needs a stream that this outbox has sent, and an id. Copy the call from the pusher''s log';
+            'pyramid_outbox_allow needs a stream that this outbox has sent, and its target. Copy the call from the pusher''s log';
     END IF;
-    IF (@schema@.pyramid_outbox_lock(stream_name)).stream_id IS DISTINCT FROM target_id THEN
-        UPDATE @schema@.pyramid_outbox_streams AS chain
-        SET database_id = coalesce(database_id, settings.database_id), stream_id = target_id, has_had_cursor = false, start_number = (
-            SELECT b.number FROM @schema@.pyramid_outbox_batches AS b
-            WHERE b.stream = stream_name AND b.archived_at IS NOT NULL ORDER BY b.number DESC LIMIT 1
+    PERFORM @schema@.pyramid_outbox_lock(stream_name);
+    UPDATE @schema@.pyramid_outbox_streams
+    SET database_id = coalesce(database_id, settings.database_id), target = new_target, has_had_cursor = false,
+        replaced_cluster_id = nullif(split_part(target, '/', 1), split_part(new_target, '/', 1)),
+        start_number = (
+            SELECT number FROM @schema@.pyramid_outbox_batches
+            WHERE stream = stream_name AND archived_at IS NOT NULL ORDER BY number DESC LIMIT 1
         )
-        WHERE chain.stream = stream_name;
-    END IF;
-    UPDATE @schema@.pyramid_outbox_streams AS chain SET other_server = NULL, inherited_number_max = NULL WHERE chain.stream = stream_name;
+    WHERE stream = stream_name AND target IS DISTINCT FROM new_target;
+    UPDATE @schema@.pyramid_outbox_streams SET other_server = NULL, inherited_number_max = NULL WHERE stream = stream_name;
 END $$;
 
 -- Turns a copy into a database of its own. It deletes the outbox's rows, which the original sends, and

@@ -62,9 +62,11 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_streams', $table$(
     -- The pusher that polls often, and its last sign of life. These only divide the work.
     sender text,
     claimed_at timestamptz,
-    -- The identity that has sent the chain, and the id of the only stream that may get it.
+    -- The identity that has sent the chain, and the only stream that may get it, as CLUSTER_ID/STREAM_ID.
     database_id uuid,
-    stream_id bigint,
+    target text,
+    -- The Writer that a person has replaced with the target's Writer. That decision holds for all streams.
+    replaced_cluster_id text,
     -- The batch for which a missing cursor stands, and whether the cursor has existed.
     start_number bigint NOT NULL DEFAULT 0,
     has_had_cursor boolean NOT NULL DEFAULT false,
