@@ -260,15 +260,13 @@ impl Collector for OutboxCollector {
              stream. Stable",
             backlogs().map(|(labels, backlog)| (labels, backlog.lost_transactions)),
         )?;
-        if !streams.is_empty() {
-            scrape.gauge(
-                "outbox_throttled",
-                None,
-                "1 while the pusher polls its outbox less often, because its queries are \
-                 expensive for the database. Stable",
-                u64::from(self.0.is_throttled()),
-            )?;
-        }
+        scrape.gauge(
+            "outbox_throttled",
+            None,
+            "1 while the pusher polls its outbox less often, because its queries are expensive \
+             for the database. Stable",
+            u64::from(self.0.is_throttled()),
+        )?;
         scrape.gauges(
             "outbox_paused",
             None,

@@ -252,12 +252,11 @@ class Resets(DatabaseTest):
     def test_truncate_never_loses_a_deadlock(self):
         self.start_dev_with_outbox()
         with self.db.connect() as connection:
-            for number in range(150):
-                self.publish(str(number))
-                time.sleep(number % 20 / 1000)
-                connection.execute(f"TRUNCATE {OUTBOX_TABLES}")
-        self.publish("last")
-        self.until("the last row is sent", lambda: self.records("orders")[-1]["value"] == "last")
+            for number in range(40):
+                self.assert_sends(str(number))
+                # The pusher polls often after a batch, and takes its locks in another order.
+                for _ in range(10):
+                    connection.execute(f"TRUNCATE {OUTBOX_TABLES}")
 
     def test_dev_with_new_data_prints_its_remedy(self):
         dev = self.start_dev_with_outbox()

@@ -180,7 +180,7 @@ class Restores(PooledTest):
         self.pyramid("stream", "append", "orders", "of another producer")
         self.writer.kill()
         self.writer.wait()
-        shutil.copytree(self.directory / ".pyramid", self.directory / "old", symlinks=True, ignore=shutil.ignore_patterns("objects"))
+        shutil.copytree(self.directory / ".pyramid", self.directory / "old", symlinks=True, ignore=shutil.ignore_patterns("objects", "object-store"))
         self.recover_writer()
         old_writer = self.run_command("pyramid", "dev", "--data-dir=old", "--object-store=file:.pyramid/objects", "--segment-bytes=16MiB",
                                       *(f"--{it}listen=127.0.0.1:0" for it in ["", "admin-", "local-"]), timeout=self.deadline_seconds)

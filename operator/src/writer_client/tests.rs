@@ -653,6 +653,7 @@ fn page_with_longest_names_fits_the_limit() {
         has_forgotten_producers: true,
         cursor_count: u64::MAX,
         has_lost_cursors: true,
+        cluster_id: Vec::new().into(),
         archived_offset: None,
         erasure: Some(pb::ErasureProgress {
             pending_count: u64::MAX,
