@@ -187,11 +187,10 @@ pub(crate) fn abandoned_lines(epochs: &[AbandonedEpoch]) -> Vec<String> {
             .chain([epoch.note()])
     });
     let has_commands = epochs.iter().any(|it| !it.streams.is_empty());
-    let advice = [
-        "To export them, add the same flags for the object store and the key file.",
-        OUTBOX_SALVAGE_ADVICE,
-    ];
-    let advice = advice.into_iter().filter(|_| has_commands);
+    let export = "To export them, add the same flags for the object store and the key file.";
+    let is_kept = |it: &AbandonedEpoch| !it.is_discarded && !it.streams.is_empty();
+    let outbox = epochs.iter().any(is_kept).then_some(OUTBOX_SALVAGE_ADVICE);
+    let advice = has_commands.then_some(export).into_iter().chain(outbox);
     lines.chain(advice.map(str::to_owned)).collect()
 }
 

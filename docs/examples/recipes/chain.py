@@ -2,7 +2,7 @@
 
 `chain.py billing` consumes `orders`, and publishes an invoice for each order to `invoices`.
 `chain.py accounting` consumes `invoices`, and ignores those that billing has published again.
-Each has its own PostgreSQL database. First apply the migration: pyramid sql postgresql | psql "$DATABASE_URL"
+Each needs its own DATABASE_URL and PORT. First apply the migration: pyramid sql postgresql | psql "$DATABASE_URL"
 """
 
 import json
@@ -15,9 +15,8 @@ from fastapi import FastAPI, Header
 from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
-TABLES = """CREATE TABLE IF NOT EXISTS handled_events (id text PRIMARY KEY, handled_at timestamptz NOT NULL DEFAULT now());
-            CREATE TABLE IF NOT EXISTS invoices (customer text NOT NULL, cents bigint NOT NULL,
-                                                 id uuid PRIMARY KEY DEFAULT gen_random_uuid(), added_at timestamptz DEFAULT clock_timestamp())"""
+TABLES = """CREATE TABLE IF NOT EXISTS invoices (
+    customer text NOT NULL, cents bigint NOT NULL, event_id text PRIMARY KEY, added_at timestamptz DEFAULT clock_timestamp())"""
 # These options notice a database that has gone silent, and work with every version of PgBouncer.
 CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
               "prepare_threshold": None}
@@ -41,21 +40,16 @@ def publish(db, cause, name, stream, key, value):
     db.execute("SELECT pyramid_publish(%s, key => %s, value => %s, headers => %s)", [stream, key, Jsonb(value), Jsonb(headers)])
 
 
-def is_new(db, record):
-    """Notes the record in the push's transaction, and returns False if it is a repeat."""
-    return db.execute("INSERT INTO handled_events VALUES (%s) ON CONFLICT DO NOTHING", [event_id(record)]).rowcount == 1
-
-
 def accounting(db, record):
+    """Stores the event's id with its effect, and so ignores a repeat."""
     invoice = json.loads(record["value"])
-    db.execute("INSERT INTO invoices VALUES (%s, %s)", [invoice["customer"], invoice["cents"]])
+    db.execute("INSERT INTO invoices VALUES (%s, %s, %s) ON CONFLICT DO NOTHING", [invoice["customer"], invoice["cents"], event_id(record)])
 
 
 def billing(db, record):
     order = json.loads(record["value"])
-    invoice = {"customer": order["customer"], "cents": order["cents"]}
-    db.execute("INSERT INTO invoices VALUES (%(customer)s, %(cents)s)", invoice)
-    publish(db, record, "invoice", "invoices", record.get("key"), invoice)
+    db.execute("INSERT INTO invoices VALUES (%s, %s, %s)", [order["customer"], order["cents"], event_id(record)])
+    publish(db, record, "invoice", "invoices", record.get("key"), {"customer": order["customer"], "cents": order["cents"]})
 
 
 apply_record = {"billing": billing, "accounting": accounting}[sys.argv[1]]
@@ -66,8 +60,7 @@ def handle(push: dict, pyramid_ticket: str = Header()):
     with pool.connection() as db, db.transaction():
         if db.execute("SELECT pyramid_begin(%s)", [pyramid_ticket]).fetchone()[0]:
             for record in push["records"]:
-                if is_new(db, record):
-                    apply_record(db, record)
+                apply_record(db, record)
         return db.execute("SELECT pyramid_finish()").fetchone()[0]
 
 uvicorn.run(pushes, host="127.0.0.1", port=int(os.environ.get("PORT", 8081)), access_log=False)

@@ -122,7 +122,7 @@ class Chain(TestCase):
         self.program = RECIPES / "chain.py"
         if not follows_guides:
             self.program = self.directory / "chain.py"
-            self.program.write_text((RECIPES / "chain.py").read_text().replace("if is_new(db, record):", "if True:"))
+            self.program.write_text((RECIPES / "chain.py").read_text().replace("event_id(record)]", "os.urandom(16).hex()]"))
         self.numbers = itertools.count(1)
         self.orders = []
         self.writer = Writer(self, "production")
@@ -211,7 +211,7 @@ class Chain(TestCase):
         # The shop consumes nothing, so it has nothing to replay.
         if INPUTS[service.kind]:
             script = code_blocks(CHANGE_GUIDE, "Replay a stream")[0].replace("shop/billing:shop/orders", f"{service.kind}:{INPUTS[service.kind]}")
-            service.db.run_script(script.replace("DELETE FROM invoices;", "DELETE FROM invoices; DELETE FROM handled_events;"))
+            service.db.run_script(script)
         service.start()
 
     def reset(self, service):

@@ -196,7 +196,7 @@ class Restores(PooledTest):
 
         page = (ROOT / "docs/guides/restore-records.md").read_text()
         [script] = [it for it in re.findall(r"(?s)```sh\n(.*?)```", page) if "nowhere-else" in it]
-        result = self.run_command("bash", "-eo", "pipefail", "-c", script.replace("--from 100", "--from 1"), env=self.db.environment())
+        result = self.run_command("bash", "-eo", "pipefail", "-c", script.replace("from=100", "from=1"), env=self.db.environment())
         self.assertEqual(result.returncode, 0, result)
         for name in ["resent", "nowhere else"]:
             lines = (self.directory / f"{name.replace(' ', '-')}.jsonl").read_text().splitlines()

@@ -246,7 +246,8 @@ impl Database {
         };
         let objects: Vec<_> = batches.iter().map(object).collect();
         let json = literal(&format!("[{}]", objects.join(",")));
-        let (chain, cursor) = (chain.arguments(), literal(cursor));
+        let chain = chain.arguments();
+        let cursor = literal(cursor);
         let arguments = format!("{chain}, {cursor}, {json}::pg_catalog.jsonb");
         let reply = self.call("store_batches", &arguments).await?;
         let work = Work {
@@ -418,6 +419,9 @@ fn parse_successor(
     chain: Chain<'_>,
 ) -> Result<Successor, Problem> {
     let allow = || allow_call(schema, chain.stream, chain.target);
+    let detach = format!(
+        "run SELECT {schema}.pyramid_outbox_detach() as the tables' owner, which deletes its unsent rows"
+    );
     let text = |column| required::<String>(row, column);
     match text("outcome")?.as_str() {
         "batch" => Ok(Successor::Batch(PendingBatch {
@@ -445,7 +449,7 @@ fn parse_successor(
             DESTINATION_CHANGED,
             format!(
                 "this outbox has sent to another stream, or to another Writer; if this database is \
-                 a copy, run SELECT {schema}.pyramid_outbox_detach(); if it is the original, and \
+                 a copy, {detach}; if it is the original, and \
                  should send to this stream, run {}",
                 allow()
             ),
@@ -462,7 +466,7 @@ fn parse_successor(
             SECOND_DATABASE,
             format!(
                 "an older database with the same identity is also sending, so this database has \
-                 stopped; if it is a copy, run SELECT {schema}.pyramid_outbox_detach(); if it is the \
+                 stopped; if it is a copy, {detach}; if it is the \
                  original or the new primary, stop the other database, and run {}",
                 allow()
             ),

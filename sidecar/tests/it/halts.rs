@@ -178,7 +178,7 @@ async fn only_a_position_above_the_safe_offset_halts() {
     writer.append("a", &["another 38"]);
     let message = wait_for_state(&writer, "a", PushState::HaltedEpochChanged).await;
     assert!(
-        message.contains("lost records from offset 38 on; undo"),
+        message.contains("lost records from offset 38 on; these offsets now hold other records"),
         "{message}"
     );
     assert_halted(&writer, &application).await;

@@ -343,6 +343,7 @@ async fn config_listing_is_paged_and_hashes_declarations() {
         let expected = match object.kind.as_str() {
             "stream" => Some(pb::StreamInfo {
                 settings: None,
+                cluster_id: Vec::new().into(),
                 ..writer.info(&object.name).await
             }),
             _ => None,

@@ -139,7 +139,9 @@ mod tests {
 
     #[test]
     fn outbox_of_a_stranger_is_never_chosen() {
-        let (owner, schema, none) = (Trust::Owner, Trust::Schema, Trust::None);
+        let owner = Trust::Owner;
+        let schema = Trust::Schema;
+        let none = Trust::None;
         assert_eq!(choice(&[(none, true)]), None);
         assert_eq!(choice(&[(none, true), (owner, false)]), Some(1));
         assert_eq!(choice(&[(schema, true)]), Some(0));

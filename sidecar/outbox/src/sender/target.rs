@@ -189,7 +189,8 @@ impl Target {
             return result.map(|_| Event::Overtaken);
         }
         if is_new {
-            let (stream, cursor) = (route.stream.as_str(), self.cursor_name.as_str());
+            let stream = route.stream.as_str();
+            let cursor = self.cursor_name.as_str();
             tracing::info!(stream, cursor, "the outbox has a new cursor");
         }
         self.last_value = Some(next.clone());
@@ -246,7 +247,8 @@ async fn make_room(route: &Route) -> Result<(), Problem> {
         };
         // The Writer refuses that for the cursor of another owner.
         if route.client.change_cursors(request).await.is_ok() {
-            let (stream, value) = (route.stream.as_str(), cursor.value.as_str());
+            let stream = route.stream.as_str();
+            let value = cursor.value.as_str();
             let cursor = cursor.name.as_str();
             tracing::info!(stream, cursor, value, "removed the cursor of an old outbox");
             break;
