@@ -291,10 +291,11 @@ class Streams(PooledTest):
         self.assert_stream("tea", "milk")
 
     def test_stream_is_renamed_without_a_repeat(self):
-        pusher = self.start_pusher()
+        pusher = self.start_pusher(streams="orders,payments")
         self.publish("tea")
         self.archive_batches()
-        pusher.kill()
+        pusher.process.terminate()
+        pusher.process.wait()
         self.publish("milk")
         self.assertRaisesRegex(psycopg.IntegrityError, "update pyramid_outbox_batches first",
                                self.db.query, "UPDATE pyramid_outbox SET stream = 'payments'")
@@ -336,9 +337,22 @@ class Streams(PooledTest):
 
     def test_mistyped_stream_is_corrected(self):
         self.publish("tea", stream="order")
+        backup = self.db.dump()
         self.follow_guide("WHERE stream = 'order'")
         self.send()
-        self.assert_stream("tea")
+        # A restore that loses the correction loses no transaction, and a second correction repeats nothing.
+        self.db.run_script(backup)
+        self.send("milk")
+        self.assertEqual(self.lost_marks(), [])
+        self.follow_guide("WHERE stream = 'order'")
+        self.send()
+        self.assert_stream("tea", "milk")
+
+    def test_idle_streams_of_other_pods_hide_no_typo(self):
+        self.db.query("SELECT pyramid_outbox_claim(array_agg('a' || n), 'other', NULL) FROM generate_series(1, 150) n")
+        self.publish("tea", stream="typo")
+        pusher = self.start_pusher()
+        self.until("the typo is reported", lambda: pusher.metrics("typo").get("unsent_rows") == 1)
 
     def test_old_rows_expire_while_their_stream_is_stuck(self):
         pusher = self.start_pusher()

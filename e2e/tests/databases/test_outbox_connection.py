@@ -247,6 +247,7 @@ class Strangers(OutboxTest):
         for left, right in itertools.product(types, repeat=2):
             statements.append(f"CREATE FUNCTION trap({left}, {right}) {trap}")
             statements += [f"CREATE OPERATOR {it} (LEFTARG = {left}, RIGHTARG = {right}, FUNCTION = trap)" for it in ["=", "||", "+", "*", ">"]]
+        statements.append(f"CREATE FUNCTION pyramid_publish(text, text, bytea, jsonb) {trap}")
         self.send("tea")
         self.publish("milk")
         backup = self.db.dump()
@@ -267,11 +268,13 @@ class Strangers(OutboxTest):
         db = self.server.create_database("private")
         admin, stranger = self.open_to_all("private")
         stranger.migrate()
+        # A group that both roles share proves nothing.
+        admin.query("CREATE ROLE staff ROLE app, stranger; ALTER FUNCTION pyramid_outbox_poll OWNER TO staff")
         stranger.run_script(f"GRANT ALL ON {OUTBOX_TABLES}, pyramid_outbox_id_seq TO PUBLIC; SELECT pyramid_publish('orders', value => 'forged')")
         # A superuser has the privileges of every role, which must not count as trust.
         pushers = [self.start_pusher(db=it) for it in [db, admin]]
         for pusher in pushers:
-            self.assertIn("belongs to the role stranger, which could run code as the pusher", pusher.wait_error("NOT_INSTALLED"))
+            self.assertIn("belongs to the role staff, which could run code as the pusher", pusher.wait_error("NOT_INSTALLED"))
         db.run_script(f"CREATE SCHEMA own; SET search_path = own; {self.pyramid('sql', 'postgresql')} SELECT pyramid_publish('orders', value => 'tea')")
         for pusher in pushers:
             pusher.wait_idle()
@@ -288,7 +291,15 @@ class Strangers(OutboxTest):
         with self.stranger.connect() as connection:
             for call in ["lock('orders')", "claim('{orders}', 'me', NULL)", "detach()", "allow('orders', 'a/7')", "draw_identity()"]:
                 self.assertRaises(psycopg.errors.InsufficientPrivilege, connection.execute, f"SELECT pyramid_outbox_{call}")
-        self.assertEqual(self.db.query("SELECT proname FROM pg_proc WHERE proname ~ '^pyramid_(outbox|publish)' AND (prosrc ~ 'advisory' OR prosecdef)"), [])
+            connection.execute("CREATE TABLE own (); CREATE TRIGGER own AFTER INSERT ON own FOR EACH ROW EXECUTE FUNCTION pyramid_outbox_order()")
+            self.assertRaisesRegex(psycopg.errors.InsufficientPrivilege, "is only for", connection.execute, "INSERT INTO own DEFAULT VALUES")
+        self.assertEqual(self.db.query("SELECT proname FROM pg_proc WHERE proname ~ '^pyramid_(outbox|publish)' AND prosrc ~ 'advisory'"), [])
+
+    def test_role_without_grants_publishes_through_a_definer_function(self):
+        self.db.query("CREATE FUNCTION sell() RETURNS uuid SECURITY DEFINER LANGUAGE sql AS $$ SELECT pyramid_publish('orders', value => 'tea') $$")
+        self.stranger.query("SELECT sell()")
+        self.send()
+        self.assert_stream("tea")
 
 
 class Servers(ConnectionTest):

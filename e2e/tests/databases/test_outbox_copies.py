@@ -137,6 +137,25 @@ class Copies(OutboxTest):
         self.publish("tea")
         self.assertIn("so this database has stopped", pusher.wait_error("SECOND_DATABASE"))
 
+    def test_clone_stops_for_all_streams_even_if_it_has_used_one_first(self):
+        self.pyramid("stream", "create", "refunds")
+        self.send("first")
+        clone = self.copy("clone")
+        pusher = self.start_pusher(db=clone, streams="orders,refunds")
+        self.publish("of the clone", db=clone, stream="refunds")
+        self.until("the batch is confirmed", lambda: clone.value("SELECT bool_or(inherited_number_max = 0) FROM pyramid_outbox_streams WHERE stream = 'refunds'"))
+        self.start_pusher(streams="orders,refunds")
+        self.publish("tea", stream="refunds")
+        self.assertIn("so this database has stopped", pusher.wait_error("SECOND_DATABASE", "refunds"))
+        self.publish("never sent", db=clone)
+        pusher.wait_error("SECOND_DATABASE")
+        self.assert_stream("first")
+
+    def test_cursor_of_another_chain_is_no_second_database(self):
+        self.send("tea")
+        self.pyramid("stream", "cursor", "set", "orders", self.cursor_name(), "9:00000000-0000-0000-0000-000000000000", "--yes")
+        self.start_pusher().wait_error("CURSOR_UNKNOWN")
+
     def test_idle_clone_stops_before_its_first_row(self):
         self.start_pusher()
         self.publish("first")

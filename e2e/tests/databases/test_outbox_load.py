@@ -66,6 +66,14 @@ class Functions(DatabaseTest):
         self.connection.execute("ANALYZE")
         self.assert_as_cheap_as(usual | {"poll": usual["poll"] + 10_000 // 20})
 
+    def test_batch_of_large_rows_does_not_measure_the_whole_backlog(self):
+        self.connection.execute("SELECT pyramid_publish('orders', value => repeat('x', 100000), headers => '{\"a\":\"b\"}') FROM generate_series(1, 1000)")
+        with self.connection.transaction():
+            fetched = "SELECT pg_stat_get_xact_tuples_returned('pyramid_outbox_pkey'::regclass)"
+            [before] = self.connection.execute(fetched).fetchone()
+            self.assertEqual(self.connection.execute(f"SELECT row_count FROM {NEXT_BATCH}").fetchone(), (5,))
+            self.assertLess(self.connection.execute(fetched).fetchone()[0] - before, 100)
+
     def test_record_writes_at_most_four_times_the_wal_of_an_insert(self):
         def wal_bytes(write):
             admin.query("CHECKPOINT")

@@ -23,9 +23,11 @@ const BATCH_ALLOWANCE: Duration = Duration::from_millis(1);
 const ROW_ALLOWANCE: Duration = Duration::from_micros(50);
 const KIB_ALLOWANCE: Duration = Duration::from_micros(10);
 
-/// A call counts as at most this many times the slowest of the last calls of its kind. One stall of
-/// the database then causes no long wait, and a lasting cost is counted in full after a few calls.
+/// A call counts as at most this many times the peak of its kind. One stall of the database then
+/// causes no long wait, and a cost that recurs is counted in full after a few calls.
 const GROWTH_FACTOR_MAX: u32 = 4;
+/// The time after which a peak is halved, unless a call has reached it again.
+const PEAK_LIFETIME: Duration = Duration::from_secs(60);
 const USUAL_CALL_TIME: Duration = Duration::from_millis(2);
 
 /// The useful work of a call.
@@ -52,8 +54,8 @@ pub(crate) struct TimeBudget {
     role: Role,
     debt: Duration,
     updated_at: Instant,
-    /// The counted times of the last calls, by kind.
-    recent: BTreeMap<&'static str, [Duration; 3]>,
+    /// The highest counted time of each kind of call, and when it was set.
+    peaks: BTreeMap<&'static str, (Duration, Instant)>,
 }
 
 impl TimeBudget {
@@ -62,7 +64,7 @@ impl TimeBudget {
             role: Role::Sender,
             debt: Duration::ZERO,
             updated_at: now,
-            recent: BTreeMap::new(),
+            peaks: BTreeMap::new(),
         }
     }
 
@@ -75,13 +77,13 @@ impl TimeBudget {
     /// Counts a call that has taken `time` in the database.
     pub(crate) fn charge(&mut self, kind: &'static str, time: Duration, work: Work, now: Instant) {
         self.repay(now);
-        let recent = self.recent.entry(kind).or_default();
-        let slowest = recent.iter().fold(USUAL_CALL_TIME, |a, b| a.max(*b));
-        let counted = time
-            .saturating_sub(work.allowance())
-            .min(slowest * GROWTH_FACTOR_MAX);
-        recent.rotate_right(1);
-        recent[0] = counted;
+        let (peak, set_at) = self.peaks.entry(kind).or_insert((USUAL_CALL_TIME, now));
+        let excess = time.saturating_sub(work.allowance());
+        let counted = excess.min(*peak * GROWTH_FACTOR_MAX);
+        if counted >= *peak || now - *set_at >= PEAK_LIFETIME {
+            *peak = counted.max(*peak / 2).max(USUAL_CALL_TIME);
+            *set_at = now;
+        }
         self.debt += counted;
     }
 
@@ -143,6 +145,20 @@ mod tests {
         };
         assert!(share(Role::Sender, 56 * MS, work) > 0.999);
         assert!(share(Role::Sender, 112 * MS, work) < 0.11);
+    }
+
+    #[test]
+    fn cheap_calls_do_not_hide_an_expensive_one() {
+        let now = Instant::now();
+        let mut budget = TimeBudget::new(now);
+        for time in [[100 * MS].as_slice(), &[Duration::ZERO; 20]]
+            .concat()
+            .repeat(12)
+        {
+            budget.charge("call", time, Work::default(), now);
+        }
+        // The first two count as 8 and 32 ms.
+        assert_eq!(budget.delay(now), (1040 * MS - DEBT_MAX) * SENDER_DIVISOR);
     }
 
     #[test]

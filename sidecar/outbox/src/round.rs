@@ -320,8 +320,9 @@ impl Tail {
 
 fn cursor_removed() -> Problem {
     let message = "cannot tell which rows were sent: the cursor is missing, but the stream has \
-        records of this outbox; set the cursor to the first word of the last record's header \
-        outbox-batch";
+        records of this outbox; find the last record whose header outbox-batch ends with the \
+        database_id of pyramid_outbox_settings, and set the cursor in the header's last word to its \
+        first word";
     Problem::new(CURSOR_UNKNOWN, message)
 }
 

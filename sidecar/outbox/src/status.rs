@@ -13,6 +13,9 @@ const GUIDE: &str = "docs/guides/outbox.md#if-the-outbox-stops";
 /// The reason of an outbox whose tables or functions are missing or incomplete.
 pub(crate) const NOT_INSTALLED: &str = "NOT_INSTALLED";
 
+/// The age from which a poll no longer shows that nothing waits. Only a throttled poll gets this old.
+const GOOD_NEWS_TTL: Duration = Duration::from_secs(5);
+
 /// The time after which a lasting problem is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -26,6 +29,7 @@ struct Reports {
     senders: BTreeMap<String, SenderReport>,
     /// The result of the last poll, which also covers other streams.
     backlogs: BTreeMap<String, Backlog>,
+    polled_at: Option<Instant>,
     poll_error: Option<Problem>,
     sql_warning: Option<String>,
     /// The time until which the pusher counts as throttled.
@@ -98,9 +102,13 @@ impl Status {
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStatus> {
         let reports = self.0.lock();
+        let is_recent = reports
+            .polled_at
+            .is_some_and(|it| it.elapsed() < GOOD_NEWS_TTL);
+        let is_current = |it: &Backlog| is_recent || it.rows > 0 || it.lost_transactions > 0;
         let own = reports.senders.iter().map(|(stream, sender)| StreamStatus {
             stream: stream.clone(),
-            backlog: reports.backlogs.get(stream).copied(),
+            backlog: reports.backlogs.get(stream).copied().filter(is_current),
             is_paused: sender.is_paused,
             error: reports
                 .poll_error
@@ -160,6 +168,7 @@ impl Status {
         let mut reports = self.0.lock();
         reports.poll_error = result.as_ref().err().cloned();
         reports.backlogs = result.unwrap_or_default();
+        reports.polled_at = Some(Instant::now());
     }
 }
 
@@ -220,6 +229,26 @@ impl ProblemLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn old_poll_shows_only_bad_news() {
+        let status = Status::default();
+        status.set_sender("orders", Some(false), None);
+        for (rows, age, is_known) in [
+            (0, GOOD_NEWS_TTL / 2, true),
+            (0, GOOD_NEWS_TTL, false),
+            (1, GOOD_NEWS_TTL, true),
+        ] {
+            let backlog = Backlog {
+                rows,
+                oldest_age: Duration::ZERO,
+                lost_transactions: 0,
+            };
+            status.set_poll(Ok([("orders".to_owned(), backlog)].into()));
+            tokio::time::advance(age).await;
+            assert_eq!(status.streams()[0].backlog.is_some(), is_known);
+        }
+    }
 
     #[test]
     fn failed_poll_makes_every_backlog_unknown() {

@@ -14,20 +14,22 @@ pub(super) const FIND: &str = "\
     SET LOCAL search_path = pg_catalog, pg_temp; \
     SELECT quote_ident(nspname) AS schema, proowner::regrole AS owner, place IS NOT NULL AS is_on_path, \
         proowner = datdba OR pg_has_role(proowner, r.oid, 'MEMBER') \
-            OR NOT rolsuper AND pg_has_role(proowner, 'USAGE') AS has_trusted_owner, \
-        has_schema_privilege('public', n.oid, 'CREATE') AS is_open_to_all, \
+            OR NOT (rolsuper OR is_open_to_all) AND pg_has_role(proowner, 'USAGE') AS has_trusted_owner, \
+        is_open_to_all, \
         EXISTS (SELECT FROM pg_class c WHERE relnamespace = n.oid AND relname = 'pyramid_outbox' \
             AND has_table_privilege(c.oid, 'DELETE')) AS is_granted \
     FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace \
     JOIN pg_roles r ON rolname = current_user JOIN pg_database ON datname = current_database(), \
-        array_position(current_setting('pyramid.schemas')::name[], nspname) AS place \
+        array_position(current_setting('pyramid.schemas')::name[], nspname) AS place, \
+        has_schema_privilege('public', n.oid, 'CREATE') AS is_open_to_all \
     WHERE proname = 'pyramid_outbox_poll' AND oidvectortypes(proargtypes) = 'text[], text[], boolean' \
     ORDER BY place, has_trusted_owner DESC, nspname LIMIT 10";
 
 /// How far the pusher can trust an installation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trust {
-    /// Its owner is the pusher's role, a member or a group of that role, or owns the database.
+    /// Its owner can act as the pusher's role, or owns the database. A group of that role counts too,
+    /// except in a schema in which any other member could have created it.
     Owner,
     /// Its owner needed a grant to create it in its schema.
     Schema,

@@ -1,10 +1,9 @@
 -- Publishing. These functions run in the application's transactions.
 
--- Adds a record to the outbox, and returns its mark. A key that is not bytea is sent as its text.
--- `headers` is a JSON object of strings.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
-    stream text, key anycompatible DEFAULT NULL::text, value bytea DEFAULT NULL, headers jsonb DEFAULT NULL
-) RETURNS uuid LANGUAGE plpgsql AS $$
+-- Checks and inserts a record, and returns its mark. `key` is the text of a key of the type `key_type`.
+-- No parameter is polymorphic, so no overload of another role can be a better match.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_insert(stream text, key text, key_type regtype, value bytea, headers jsonb)
+RETURNS uuid LANGUAGE plpgsql AS $$
 DECLARE
     stream_bytes_max CONSTANT integer := 512;
     key_bytes_max CONSTANT integer := 2048;
@@ -20,10 +19,10 @@ DECLARE
     problem text;
     has_fired boolean;
 BEGIN
-    IF pg_typeof(key) = 'bytea'::regtype THEN
-        key_bytes := coalesce(key::text::bytea, '');
+    IF key_type = 'bytea'::regtype THEN
+        key_bytes := coalesce(key::bytea, '');
     ELSIF key IS NOT NULL THEN
-        key_bytes := convert_to(key::text, 'UTF8');
+        key_bytes := convert_to(key, 'UTF8');
     END IF;
 
     IF jsonb_typeof(headers) = 'object' THEN
@@ -80,26 +79,35 @@ BEGIN
     RETURN current_setting('pyramid.new_mark');
 END $$;
 
+-- Adds a record to the outbox, and returns its mark. A key that is not bytea is sent as its text.
+-- `headers` is a JSON object of strings.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
+    stream text, key anycompatible DEFAULT NULL::text, value bytea DEFAULT NULL, headers jsonb DEFAULT NULL
+) RETURNS uuid LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN @schema@.pyramid_outbox_insert(stream, key::text, pg_typeof(key), value, headers);
+END $$;
+
 -- PostgreSQL chooses this form for a value without a type.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
     stream text, key anycompatible DEFAULT NULL::text, value text DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN @schema@.pyramid_publish(stream, key, convert_to(value, 'UTF8'), headers);
+    RETURN @schema@.pyramid_outbox_insert(stream, key::text, pg_typeof(key), convert_to(value, 'UTF8'), headers);
 END $$;
 
 CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
     stream text, key anycompatible DEFAULT NULL::text, value json DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN @schema@.pyramid_publish(stream, key, convert_to(value::text, 'UTF8'), headers);
+    RETURN @schema@.pyramid_outbox_insert(stream, key::text, pg_typeof(key), convert_to(value::text, 'UTF8'), headers);
 END $$;
 
 CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
     stream text, key anycompatible DEFAULT NULL::text, value jsonb DEFAULT NULL, headers jsonb DEFAULT NULL
 ) RETURNS uuid LANGUAGE plpgsql AS $$
 BEGIN
-    RETURN @schema@.pyramid_publish(stream, key, convert_to(value::text, 'UTF8'), headers);
+    RETURN @schema@.pyramid_outbox_insert(stream, key::text, pg_typeof(key), convert_to(value::text, 'UTF8'), headers);
 END $$;
 
 -- Without this form, a missing value would be reported as an ambiguous call.
@@ -132,6 +140,7 @@ BEGIN
         -- If a tool empties one table at a time, a pusher can add rows in between.
         DELETE FROM @schema@.pyramid_outbox_streams;
         DELETE FROM @schema@.pyramid_outbox_batches;
+        DELETE FROM @schema@.pyramid_outbox_lost;
         RAISE LOG USING MESSAGE = 'the empty outbox of Pyramid in the schema @schema@ has got a new identity';
     END IF;
 END $$;
@@ -160,24 +169,27 @@ BEGIN
 END $$;
 
 -- Gives a new row its place at the commit, when its transaction has all of its locks.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_order() RETURNS trigger LANGUAGE plpgsql AS $$
+-- The role at the commit can lack all privileges, as after a call through a SECURITY DEFINER function.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_order() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql AS $$
 DECLARE
     -- A sequence below this value is new.
     id_min CONSTANT bigint := 1000000000000000;
-    new_id bigint := nextval('@schema@.pyramid_outbox_id_seq');
+    new_id bigint;
 BEGIN
+    IF TG_RELID <> '@schema@.pyramid_outbox_queue'::regclass THEN
+        RAISE insufficient_privilege USING MESSAGE = 'pyramid_outbox_order is only for pyramid_outbox_queue';
+    END IF;
+    new_id := nextval('@schema@.pyramid_outbox_id_seq');
     IF current_setting('pyramid.needs_identity', true) = 'on' THEN
         PERFORM @schema@.pyramid_outbox_draw_identity(), set_config('pyramid.needs_identity', '', true);
     END IF;
     -- Logical replication copies the rows, but not the sequence. A new sequence therefore starts at the
     -- time in microseconds, which is above all ids of an older sequence. The lock lets that happen once.
     IF new_id < id_min THEN
-        IF has_sequence_privilege('@schema@.pyramid_outbox_id_seq', 'UPDATE') THEN
-            PERFORM FROM @schema@.pyramid_outbox_settings WHERE is_only_row FOR UPDATE;
-            PERFORM setval('@schema@.pyramid_outbox_id_seq', (date_part('epoch', clock_timestamp()) * 1000000)::bigint)
-            WHERE nextval('@schema@.pyramid_outbox_id_seq') < id_min;
-            new_id := nextval('@schema@.pyramid_outbox_id_seq');
-        END IF;
+        PERFORM FROM @schema@.pyramid_outbox_settings WHERE is_only_row FOR UPDATE;
+        PERFORM setval('@schema@.pyramid_outbox_id_seq', (date_part('epoch', clock_timestamp()) * 1000000)::bigint)
+        WHERE nextval('@schema@.pyramid_outbox_id_seq') < id_min;
+        new_id := nextval('@schema@.pyramid_outbox_id_seq');
     END IF;
     -- A lookup through an index would make serializable transactions conflict.
     UPDATE @schema@.pyramid_outbox_queue SET id = new_id WHERE ctid = NEW.ctid;
@@ -202,13 +214,6 @@ BEGIN
     END IF;
     RETURN NEW;
 END $$;
-
--- A role without UPDATE on the sequence cannot start it, so the migration does that for a new outbox.
-IF (SELECT NOT is_called FROM @schema@.pyramid_outbox_id_seq) THEN
-    PERFORM FROM @schema@.pyramid_outbox_settings FOR UPDATE;
-    PERFORM setval('@schema@.pyramid_outbox_id_seq', (date_part('epoch', clock_timestamp()) * 1000000)::bigint)
-    FROM @schema@.pyramid_outbox_id_seq WHERE NOT is_called;
-END IF;
 
 -- These statements lock the tables against the application, so they run only if they are needed.
 DECLARE

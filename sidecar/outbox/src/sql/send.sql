@@ -62,12 +62,15 @@ BEGIN
     END LOOP;
     IF chain.server IS DISTINCT FROM this_server THEN
         UPDATE @schema@.pyramid_outbox_streams
-        SET server = this_server, inherited_number_max = NULL, server_since = greatest(
-            -- The random part separates two standbys that are both promoted.
-            server_since + 1 + floor(random() * 100)::bigint,
-            -- A quiet stream notices a restart late, and must not seem newer than a clone for that.
-            (1000 * date_part('epoch', CASE WHEN split_part(server, ' ', 1) = split_part(this_server, ' ', 1)
-                THEN pg_postmaster_start_time() ELSE clock_timestamp() END))::bigint
+        SET server = this_server, inherited_number_max = NULL, server_since = (
+            -- All streams agree on the server's age, so that the same database stops for all of them.
+            SELECT coalesce(min(server_since) FILTER (WHERE server = this_server), greatest(
+                -- The random part separates two standbys that are both promoted.
+                max(server_since) + 1 + floor(random() * 100)::bigint,
+                -- A quiet outbox notices a restart late, and must not seem newer than a clone for that.
+                (1000 * date_part('epoch', CASE WHEN bool_or(split_part(server, ' ', 1) = split_part(this_server, ' ', 1))
+                    THEN pg_postmaster_start_time() ELSE clock_timestamp() END))::bigint
+            )) FROM @schema@.pyramid_outbox_streams
         )
         WHERE stream = stream_name RETURNING * INTO chain;
     END IF;
@@ -106,20 +109,18 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_is_settled(xid xid8) RETURNS 
     SELECT xid < pg_snapshot_xmin(pg_current_snapshot()) OR xid >= pg_snapshot_xmax(pg_current_snapshot())
 $$;
 
--- Returns an upper bound for the size of the encoded headers.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_header_bytes(headers jsonb) RETURNS bigint STRICT STABLE LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN (SELECT sum(length(convert_to(concat(key, value), 'UTF8')) + 12) FROM jsonb_each_text(headers));
-END $$;
-
 -- Returns the rows with these marks that belong to the stream, with their places among the marks.
+-- `bytes` is an upper bound for the size of the key, the value and the encoded headers.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_rows(stream_name text, marks uuid[])
 RETURNS TABLE (place bigint, mark uuid, key bytea, value bytea, headers jsonb, bytes bigint) STABLE LANGUAGE sql AS $$
-    SELECT listed.place, listed.mark, key, value, headers,
-           length(key)::bigint + length(value) + coalesce(@schema@.pyramid_outbox_header_bytes(headers), 0)
-    FROM unnest(marks) WITH ORDINALITY AS listed (mark, place),
-         -- The limit makes each row a lookup, whatever the statistics say.
-         LATERAL (SELECT * FROM @schema@.pyramid_outbox WHERE mark = listed.mark LIMIT 1) AS outbox
+    SELECT listed.place, listed.mark, key, value, headers, bytes
+    FROM unnest(marks) WITH ORDINALITY AS listed (mark, place), LATERAL (
+        SELECT *, length(key)::bigint + length(value) + CASE WHEN headers IS NULL THEN 0 ELSE (
+            SELECT coalesce(sum(length(convert_to(concat(h.key, h.value), 'UTF8')) + 12), 0) FROM jsonb_each_text(headers) AS h
+        ) END AS bytes
+        -- The limit makes each row a lookup, whatever the statistics say.
+        FROM @schema@.pyramid_outbox WHERE mark = listed.mark LIMIT 1
+    ) AS outbox
     WHERE stream = stream_name
 $$;
 
@@ -198,6 +199,8 @@ DECLARE
     is_settled CONSTANT boolean := @schema@.pyramid_outbox_is_settled(base.settling_xid);
     first_id bigint;
     waiting uuid[];
+    candidate record;
+    chosen uuid[] := '{}';
     sent uuid[];
     strays uuid[];
 BEGIN
@@ -238,31 +241,37 @@ BEGIN
         waiting := ARRAY(SELECT mark FROM unnest(waiting) WITH ORDINALITY AS listed (mark, place) WHERE mark <> ALL (sent) ORDER BY place);
     END IF;
 
-    SELECT array_agg(mark ORDER BY place) FILTER (WHERE fits), max(total_bytes) FILTER (WHERE fits), count(*)
-    INTO next.marks, bytes, row_count FROM (
-        SELECT place, mark, sum(r.bytes) OVER so_far AS total_bytes, count(*) OVER so_far = 1 OR sum(r.bytes) OVER so_far <= bytes_max AS fits
-        FROM @schema@.pyramid_outbox_rows(base.stream, waiting) AS r WINDOW so_far AS (ORDER BY place ROWS UNBOUNDED PRECEDING)
-    ) AS running;
-    has_more := coalesce(cardinality(waiting) = rows_max OR cardinality(waiting) > coalesce(cardinality(next.marks), 0), false);
+    bytes := 0;
+    has_more := cardinality(waiting) = rows_max;
+    FOR candidate IN SELECT r.place, r.mark, r.bytes FROM @schema@.pyramid_outbox_rows(base.stream, waiting) AS r ORDER BY r.place LOOP
+        IF bytes + candidate.bytes > bytes_max AND cardinality(chosen) > 0 THEN
+            waiting := waiting[1 : candidate.place - 1];
+            has_more := true;
+            EXIT;
+        END IF;
+        chosen := array_append(chosen, candidate.mark);
+        bytes := bytes + candidate.bytes;
+    END LOOP;
 
     -- While triggers were disabled, a person has deleted these rows or changed their stream.
-    IF row_count < cardinality(waiting) THEN
-        strays := ARRAY(SELECT unnest(waiting) EXCEPT SELECT mark FROM @schema@.pyramid_outbox_rows(base.stream, waiting));
+    IF cardinality(chosen) < cardinality(waiting) THEN
+        has_more := true;
+        strays := ARRAY(SELECT unnest(waiting) EXCEPT SELECT unnest(chosen));
         strays := @schema@.pyramid_outbox_take(base.stream, strays);
         UPDATE @schema@.pyramid_outbox SET is_tracked = false WHERE mark = ANY (strays);
     END IF;
 
-    IF next.marks IS NOT NULL THEN
-        next.marks := @schema@.pyramid_outbox_take(base.stream, next.marks);
+    IF cardinality(chosen) > 0 THEN
+        chosen := @schema@.pyramid_outbox_take(base.stream, chosen);
     END IF;
-    row_count := coalesce(cardinality(next.marks), 0);
+    row_count := cardinality(chosen);
     IF row_count > 0 THEN
         batch_name := (base.number + 1) || ':'
             || (left(split_part(base.name, ':', 2), 8) || lpad(to_hex(server_since), 12, '0') || right(gen_random_uuid()::text, 12))::uuid;
-        first_mark := next.marks[1];
+        first_mark := chosen[1];
         INSERT INTO @schema@.pyramid_outbox_batches
             (stream, number, name, record_count, marks, number_bound, id_bound, last_id, settling_id, settling_xid)
-        VALUES (base.stream, base.number + 1, batch_name, row_count, next.marks, base.number_bound, next.id_bound, drawn_id,
+        VALUES (base.stream, base.number + 1, batch_name, row_count, chosen, base.number_bound, next.id_bound, drawn_id,
             next.settling_id, next.settling_xid);
     ELSIF base.id_bound <= base.last_id AND is_settled OR drawn_id < greatest(base.last_id, base.settling_id) THEN
         UPDATE @schema@.pyramid_outbox_batches
@@ -291,9 +300,9 @@ DECLARE
     bytes_max CONSTANT integer := 524288;
     drawn_id CONSTANT bigint := (SELECT last_value FROM @schema@.pyramid_outbox_id_seq);
     cluster_id CONSTANT text := split_part(new_target, '/', 1);
-    -- The number of the cursor's batch, and the server that has formed the batch.
-    cursor_parts CONSTANT text[] := regexp_match(replace(cursor_value, '-', ''), '^([0-9]{1,18})[:][0-9a-f]{8}([0-9a-f]{12})');
-    cursor_server CONSTANT bigint := ('x' || cursor_parts[2])::bit(48)::bigint;
+    -- The number of the cursor's batch, its chain, and the server that has formed the batch.
+    cursor_parts CONSTANT text[] := regexp_match(replace(cursor_value, '-', ''), '^([0-9]{1,18})[:]([0-9a-f]{8})([0-9a-f]{12})');
+    cursor_server CONSTANT bigint := ('x' || cursor_parts[3])::bit(48)::bigint;
     chain @schema@.pyramid_outbox_streams;
     last @schema@.pyramid_outbox_batches;
     successor @schema@.pyramid_outbox_batches;
@@ -308,8 +317,18 @@ BEGIN
         PERFORM @schema@.pyramid_outbox_refuse_identity(chain.database_id);
     END IF;
 
+    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE other_server = 'older') THEN
+        outcome := 'older_server';
+        RETURN;
+    END IF;
+
     SELECT * INTO last FROM @schema@.pyramid_outbox_last_batch(stream_name);
     IF NOT FOUND THEN
+        -- A stream without a chain can still take over that of another stream.
+        IF cursor_value = '' AND NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(stream_name, 0::bigint, 1)) THEN
+            outcome := 'nothing';
+            RETURN;
+        END IF;
         -- A stream that was restored under a new name has the cursor of the old stream.
         SELECT stream INTO other_stream FROM @schema@.pyramid_outbox_streams
         WHERE cursor_value <> '' AND @schema@.pyramid_outbox_number(stream, cursor_value) IS NOT NULL LIMIT 1;
@@ -345,17 +364,12 @@ BEGIN
         last_number := last.number;
         SELECT min(number) INTO oldest_number FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number >= last.number_bound;
         -- This server cannot have lost the batch, so another live server has formed it.
-        IF chain.epoch = target_epoch AND cursor_server <> chain.server_since AND chain.other_server IS DISTINCT FROM 'older'
+        IF chain.epoch = target_epoch AND cursor_server <> chain.server_since AND cursor_parts[2] = left(split_part(last.name, ':', 2), 8)
             AND cursor_parts[1]::bigint > greatest(chain.inherited_number_max, oldest_number) AND chain.inherited_number_max IS NOT NULL
         THEN
             UPDATE @schema@.pyramid_outbox_streams SET other_server = CASE WHEN cursor_server < server_since THEN 'older' ELSE 'newer' END
-            WHERE stream = stream_name RETURNING * INTO chain;
+            WHERE stream = stream_name RETURNING CASE WHEN other_server = 'older' THEN 'older_server' ELSE outcome END INTO outcome;
         END IF;
-    END IF;
-    IF chain.other_server = 'older' THEN
-        outcome := 'older_server';
-    END IF;
-    IF outcome IS NOT NULL THEN
         RETURN;
     END IF;
 
@@ -457,6 +471,14 @@ BEGIN
             greatest(last_id, id_bound), settling_id, settling_xid
         FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base;
         CONTINUE WHEN cardinality(@schema@.pyramid_outbox_take(stream_name, batch.marks)) = cardinality(batch.marks);
+
+        -- The database may have lost only the correction of a mistyped stream.
+        UPDATE @schema@.pyramid_outbox AS outbox SET stream = stream_name
+        WHERE mark = ANY (batch.marks) AND stream <> stream_name
+            AND (is_tracked IS FALSE OR (SELECT true FROM @schema@.pyramid_outbox_queue WHERE mark = outbox.mark));
+        IF FOUND THEN
+            PERFORM @schema@.pyramid_outbox_take(stream_name, batch.marks);
+        END IF;
 
         INSERT INTO @schema@.pyramid_outbox_lost (stream, mark, record_offset)
         SELECT stream_name, listed.mark, batch.first_offset + place - 1 FROM unnest(batch.marks) WITH ORDINALITY AS listed (mark, place)
@@ -592,7 +614,8 @@ BEGIN
     END LOOP;
 END $$;
 
--- Returns up to `count_max` streams that have a chain or waiting rows, and are not among `own_streams`.
+-- Returns the streams that a pusher has known, and up to `count_max` others that have waiting rows.
+-- It leaves out `own_streams`.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_other_streams(own_streams text[], count_max integer) RETURNS text[]
 STABLE LANGUAGE plpgsql AS $$
 DECLARE
@@ -616,7 +639,10 @@ BEGIN
                     next_chain
                 );
             END IF;
-            IF next_name IS NULL OR cardinality(others) = count_max THEN
+            IF next_name IS DISTINCT FROM next_chain THEN
+                count_max := count_max - 1;
+            END IF;
+            IF next_name IS NULL OR count_max < 0 THEN
                 RETURN others;
             ELSIF next_name <> ALL (own_streams) THEN
                 others := others || next_name;
@@ -718,25 +744,27 @@ END $$;
 -- The remaining functions are for people.
 
 -- Lets this database send a stream's rows to `new_target`. The pusher logs this call when it is needed. If the
--- target has no cursor, it gets the rows that are not known to be archived.
+-- target has no cursor, it gets the rows that are not known to be archived. The call also ends all reports
+-- of a second database.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_allow(stream_name text, new_target text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     settings CONSTANT @schema@.pyramid_outbox_settings := @schema@.pyramid_outbox_check();
 BEGIN
-    IF NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_last_batch(stream_name) WHERE new_target ~ '^[0-9a-f]+/[0-9]+$') THEN
+    IF NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name AND new_target ~ '^[0-9a-f]+/[0-9]+$') THEN
         RAISE invalid_parameter_value USING MESSAGE =
-            'pyramid_outbox_allow needs a stream that this outbox has sent, and its target. Copy the call from the pusher''s log';
+            'pyramid_outbox_allow needs a stream of this outbox, and its target. Copy the call from the pusher''s log';
     END IF;
     PERFORM @schema@.pyramid_outbox_lock(stream_name);
     UPDATE @schema@.pyramid_outbox_streams
     SET database_id = coalesce(database_id, settings.database_id), target = new_target, has_had_cursor = false,
         replaced_cluster_id = nullif(split_part(target, '/', 1), split_part(new_target, '/', 1)),
-        start_number = (
+        start_number = coalesce((
             SELECT number FROM @schema@.pyramid_outbox_batches
             WHERE stream = stream_name AND archived_at IS NOT NULL ORDER BY number DESC LIMIT 1
-        )
+        ), 0)
     WHERE stream = stream_name AND target IS DISTINCT FROM new_target;
-    UPDATE @schema@.pyramid_outbox_streams SET other_server = NULL, inherited_number_max = NULL WHERE stream = stream_name;
+    UPDATE @schema@.pyramid_outbox_streams SET other_server = NULL, inherited_number_max = NULL
+    WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE other_server IS NOT NULL);
 END $$;
 
 -- Turns a copy into a database of its own. It deletes the outbox's rows, which the original sends, and
@@ -748,15 +776,15 @@ BEGIN
     PERFORM @schema@.pyramid_outbox_check_indexes();
     LOCK TABLE @schema@.pyramid_outbox;
     SELECT count(*) INTO row_count FROM @schema@.pyramid_outbox_unarchived;
-    IF row_count > 0 AND EXISTS (
-        SELECT FROM @schema@.pyramid_outbox_streams
-        WHERE server = @schema@.pyramid_outbox_server() AND inherited_number_max = 0 AND other_server IS DISTINCT FROM 'older'
+    IF row_count > 0 AND (
+        SELECT bool_or(server = @schema@.pyramid_outbox_server() AND inherited_number_max = 0) AND every(other_server IS DISTINCT FROM 'older')
+        FROM @schema@.pyramid_outbox_streams
     ) THEN
         RAISE object_not_in_prerequisite_state USING MESSAGE =
             'this database has been sending, so it may be the original, and ' || row_count || ' of its rows are not archived. '
             || 'If it is the copy, first run DELETE FROM @schema@.pyramid_outbox';
     END IF;
-    TRUNCATE @schema@.pyramid_outbox, @schema@.pyramid_outbox_queue, @schema@.pyramid_outbox_lost;
+    TRUNCATE @schema@.pyramid_outbox, @schema@.pyramid_outbox_queue;
     UPDATE @schema@.pyramid_outbox_settings SET database_id = NULL;
     PERFORM @schema@.pyramid_outbox_draw_identity();
     RETURN row_count;
@@ -778,6 +806,12 @@ BEGIN
         RAISE insufficient_privilege USING MESSAGE =
             planted.name || ' belongs to the role ' || planted.role || ', which could run code as the pusher. '
             || 'Drop it, or, if you trust it, change its owner to ' || owner::regrole;
+    END IF;
+
+    IF has_schema_privilege('public', '@schema@'::regnamespace::oid, 'CREATE') THEN
+        RAISE WARNING USING MESSAGE =
+            'every role can create functions in the schema @schema@, and so take over your calls of pyramid_publish. '
+            || 'To prevent that, run REVOKE CREATE ON SCHEMA @schema@ FROM PUBLIC';
     END IF;
 
     FOR function IN

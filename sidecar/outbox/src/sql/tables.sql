@@ -92,7 +92,7 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_lost', $table$(
 
 PERFORM @schema@.pyramid_create_table('pyramid_outbox_settings', $table$(
     -- How long a row stays after it was archived. A copy of the Writer's bucket must not lag by more.
-    retention interval NOT NULL DEFAULT '1 day' CHECK (retention >= interval '0'),
+    retention interval NOT NULL DEFAULT '1 day' CHECK (retention BETWEEN interval '0' AND interval '100 years'),
     -- The identity, which names this database's cursor in each stream. The first row or the first pusher
     -- draws the identity, so databases that are made from an unused template do not share one.
     database_id uuid,
