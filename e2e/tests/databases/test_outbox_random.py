@@ -213,7 +213,7 @@ class Simulation:
 
     def allow(self):
         """Follows the remedy for a second database, as which the old primary shows up."""
-        self.primary.sql.execute("SELECT pyramid_outbox_allow(stream, stream_id) FROM pyramid_outbox_streams WHERE other_server IS NOT NULL")
+        self.primary.sql.execute("SELECT pyramid_outbox_allow(stream, target) FROM pyramid_outbox_streams WHERE other_server IS NOT NULL")
 
     def append_other(self):
         """Appends the record of another producer, which may have copied the headers of an earlier one."""
