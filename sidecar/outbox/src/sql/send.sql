@@ -791,7 +791,10 @@ BEGIN
 END $$;
 
 DECLARE
-    owner CONSTANT oid := (SELECT proowner FROM pg_proc WHERE oid = '@schema@.pyramid_outbox_poll(text[], text[], boolean)'::regprocedure);
+    -- Above READ COMMITTED, an overlapping migration can leave two visible versions of the function.
+    owner CONSTANT oid := (
+        SELECT proowner FROM pg_proc WHERE oid = '@schema@.pyramid_outbox_poll(text[], text[], boolean)'::regprocedure LIMIT 1
+    );
     planted record;
     function record;
 BEGIN
