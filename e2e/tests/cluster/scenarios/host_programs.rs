@@ -101,6 +101,16 @@ impl<'a> Database<'a> {
         programs: &HostPrograms,
         schema: &str,
     ) -> anyhow::Result<Self> {
+        Self::start_with_sql_of(&program("pyramid")?, shop, programs, schema).await
+    }
+
+    /// Works like [`Self::start`], with the migration that `cli` prints.
+    pub(super) async fn start_with_sql_of(
+        cli: &Path,
+        shop: &Shop<'a>,
+        programs: &HostPrograms,
+        schema: &str,
+    ) -> anyhow::Result<Self> {
         let service = json!({
             "apiVersion": "v1", "kind": "Service", "metadata": {"name": "postgresql"},
             "spec": {"selector": {"app": "postgresql"}, "ports": [{"port": 5432}]},
@@ -121,7 +131,7 @@ impl<'a> Database<'a> {
                 namespace: shop.namespace,
             },
         };
-        let print_sql = format!("'{}' sql postgresql", program("pyramid")?.display());
+        let print_sql = format!("'{}' sql postgresql", cli.display());
         let migration = shop.cluster.shell(&print_sql).await?;
         database.query(&(migration + schema)).await?;
         Ok(database)

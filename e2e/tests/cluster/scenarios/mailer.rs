@@ -56,9 +56,8 @@ impl<'a> Mailer<'a> {
             .await?;
         shop.wait_subscribed().await?;
 
-        let print_sql = format!("'{}' sql postgresql", cli.display());
-        let schema = cluster.shell(&print_sql).await? + regions::SCHEMA + at_least_once::SCHEMA;
-        let database = Database::start(&shop, &programs, &schema).await?;
+        let schema = [regions::SCHEMA, at_least_once::SCHEMA].concat();
+        let database = Database::start_with_sql_of(cli, &shop, &programs, &schema).await?;
         database.query(START_SELLING).await?;
         let uri = format!("--from-literal=uri={DATABASE_URL}");
         shop.kubectl(&["create", "secret", "generic", "database", &uri])

@@ -159,10 +159,7 @@ impl<'a> Regions<'a> {
         east.s3().stop().await?;
         let programs = HostPrograms::find(west).await?;
         let backend = Shop::new(west, "backend").await?;
-        let migration = west
-            .shell(&format!("{} sql postgresql", program("pyramid")?.display()))
-            .await?;
-        let database = Database::start(&backend, &programs, &(migration + SCHEMA)).await?;
+        let database = Database::start(&backend, &programs, SCHEMA).await?;
         let secrets = database.create_app_role(DATABASE_NAME).await?;
         let grants: String = outbox_guide_lines("GRANT ").collect();
         database
