@@ -18,7 +18,7 @@ const STANDBY_DIVISOR: u32 = 500;
 /// The debt that causes no wait. It covers the first calls of a connection, which compile their plans.
 const DEBT_MAX: Duration = Duration::from_millis(100);
 
-/// What useful work may cost besides the share. Each is several times the usual cost.
+/// What useful work may cost in one call, besides the share. A batch takes two calls, and its expiry more.
 const BATCH_ALLOWANCE: Duration = Duration::from_millis(1);
 const ROW_ALLOWANCE: Duration = Duration::from_micros(50);
 const KIB_ALLOWANCE: Duration = Duration::from_micros(10);

@@ -62,8 +62,8 @@ pub struct Backlog {
     pub rows: u64,
     /// The time since the oldest of these rows was inserted, or zero if there is none.
     pub oldest_age: Duration,
-    /// The number of the stream's records whose transactions the database has lost, and that nobody
-    /// has dealt with. It is counted up to 10,000.
+    /// The number of the stream's records whose transactions the database has lost, and that are
+    /// still listed. It is counted up to 10,000.
     pub lost_transactions: u64,
 }
 
