@@ -32,7 +32,7 @@ include e2e/tools/release/release.mk
 	examples examples-all generate test test-slow test-sim test-smoke test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
-	bench bench-publish bench-kafka-port bench-failover bench-handover bench-history bench-soak bench-operator
+	bench-load bench bench-publish bench-instructions bench-kafka-port bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -320,21 +320,29 @@ upgrade-test: ## upgrade from the revision FROM to the checkout under load, roll
 ##@ Benchmarks (see e2e/bench/README.md)
 
 BENCH = $(abspath $(TARGET))/bench
-# PEERS= leaves out Kafka and NATS.
+# PEERS= leaves out Debezium, Kafka and NATS.
 PEERS := yes
 
-bench: PROGRAMS := pyramid pyramid-writer pyramid-pusher pyramid-pods
-bench: programs $(PYTHON) $(if $(PEERS),$(KAFKA) $(NATS_SERVER)) ## compare with Kafka and NATS JetStream, and with BASELINE=DIR; ROWS="one batches" selects rows
+bench-load:
 	$(require_go)
 	CGO_ENABLED=0 go test -C e2e/bench/load $(GO_FLAGS) .
 	CGO_ENABLED=0 go build -C e2e/bench/load -buildvcs=false $(GO_FLAGS) -o $(BENCH)/pyramid-load .
+
+bench: PROGRAMS := pyramid pyramid-writer pyramid-pusher pyramid-pods
+bench: programs $(PYTHON) $(if $(PEERS),$(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM) $(NATS_SERVER)) bench-load ## compare with Debezium, Kafka and NATS JetStream, and with BASELINE=DIR; ROWS="one batches" selects rows
 	$(CC) -O2 -Wall -o $(BENCH)/slow-sync e2e/bench/slow_sync.c
 	e2e/bench/measure.py --programs $(DIST) --load $(BENCH)/pyramid-load --slow-sync $(BENCH)/slow-sync \
 		--json $(TARGET)/performance.json --profile $(PROFILE) $(BASELINE:%=--baseline %) $(BENCH_FLAGS) \
-		--python $(PYTHON)/bin/python $(if $(PEERS),--kafka $(KAFKA) --nats $(NATS_SERVER)) $(ROWS)
+		--python $(PYTHON)/bin/python \
+		$(if $(PEERS),--kafka $(KAFKA) --kafka-tools $(KAFKA_TOOLS) --debezium $(DEBEZIUM) --nats $(NATS_SERVER)) $(ROWS)
 
 bench-publish: bench ## run `make bench`, and write the results into the documentation
 	e2e/bench/table.py $(TARGET)/performance.json
+
+bench-instructions: PROGRAMS := pyramid pyramid-writer pyramid-pusher
+bench-instructions: programs bench-load ## count the instructions of appends under Valgrind, and compare them with the baseline; UPDATE=1 replaces it
+	$(call require,valgrind,on Debian: apt-get install valgrind)
+	e2e/bench/instructions.py --programs $(DIST) --load $(BENCH)/pyramid-load $(if $(UPDATE),--update)
 
 bench-kafka-port: PROGRAMS := pyramid pyramid-writer pyramid-pusher
 bench-kafka-port: $(if $(BIN),,programs) $(KAFKA) $(KAFKA_TOOLS) ## run kafka-producer-perf-test against the port for Kafka producers, and against synced Kafka

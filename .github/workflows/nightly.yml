@@ -44,6 +44,7 @@ jobs:
           - {id: sim, command: "make sim FROM=${{ github.run_number }}0001", minutes: 240}
           - {id: fuzz, command: make fuzz, minutes: 75}
           - {id: canaries, command: make canaries, minutes: 75}
+          - {id: instructions, command: make bench-instructions, minutes: 90, tools: true}
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
@@ -110,6 +111,9 @@ jobs:
       - name: Install the registry and the C compiler for static programs
         if: matrix.id == 'release'
         run: sudo apt-get install --yes --no-install-recommends docker-registry musl-tools
+      - name: Install Valgrind and the C compiler for static programs
+        if: matrix.id == 'instructions'
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends valgrind musl-tools
       - name: Run the suite
         if: ${{ !matrix.root }}
         run: ${{ matrix.command }}

@@ -34,7 +34,7 @@ SATURATING = {"producers": 4_000}
 WARM_UP = ((BATCHES, 0.15), ({"producers": 32, "records": 7}, 0.35), (MANY_PRODUCERS, 0.2), (BUSY, 0.1), (ONE_PRODUCER, 0.2))
 
 # The search for the highest rate bisects this range, to within 9%.
-RATE_MIN, RATE_MAX, PROBES = 1_000, 200_000, 6
+RATES, PROBES = (1_000, 200_000), 6
 # A whole load must then confirm one of these shares of the rate that was found.
 CONFIRMED_SHARES = (0.9, 0.75, 0.6, 0.45, 0.25)
 # A load has a backlog if the median record of its last quarter is this late, or if any work is this far behind.
@@ -46,8 +46,9 @@ PENDING_CHUNKS_MAX, ARCHIVE_SECONDS_MAX = 2, 3
 RATE, MEMORY, SYNCS = "rate", "memory", "syncs per append and replica"
 SERVER_CPU, TOTAL_CPU, BY_PROCESS = "CPU per record", "CPU per record, with the client", "CPU by process"
 COMPILING = "JIT compilers"
-LINGER, ATOMIC_RECORDS = "chosen linger", "chosen records per atomic write"
+LINGER, BATCH_SIZE, ATOMIC_RECORDS = "chosen linger", "chosen largest batch", "chosen records per atomic write"
 DELIVERED = {"p50": "p50 to the handler", "p99": "p99 to the handler"}
+COMMITTED = {"p50": "p50 from commit to commit", "p99": "p99 from commit to commit"}
 LAST_QUARTER, CATCH_UP = "p50 of the last quarter", "seconds of deferred work"
 
 
@@ -91,11 +92,12 @@ class Client:
             SYNCS: (system.count_syncs() - syncs) * load["records"] / records / system.replicas}
         if delivered := report.get("delivered_ms"):
             figures |= {name: delivered[it] for it, name in DELIVERED.items()}
+            figures |= {name: report["after_acknowledgement_ms"][it] for it, name in COMMITTED.items()}
             figures[LAST_QUARTER] = report["last_quarter_ms"]["p50"]
         if compiled is not None:
             figures[COMPILING] = (system.compiler_seconds() - compiled) / report["seconds"]
         if "linger_ms" in load:
-            figures[LINGER] = load["linger_ms"]
+            figures |= {LINGER: load["linger_ms"], BATCH_SIZE: load.get("batch_megabytes", 1)}
         if "is_atomic" in load:
             figures[ATOMIC_RECORDS] = load["records"] if load["is_atomic"] else 1
         return figures
@@ -119,7 +121,7 @@ class Client:
         """Repeats all kinds of load until the system is warm or its time is up, and returns what was reached."""
         def run_round():
             began = time.monotonic()
-            for load, share in WARM_UP:
+            for load, share in self.system.warm_up_loads:
                 with suppress(Overload):
                     self.run(load, share)
             return time.monotonic() - began
@@ -142,18 +144,20 @@ def steady(load, figure, share=1):
     return lambda client: client.run(load | client.lead_in(load, figure), share)
 
 
-def highest_rate(client):
-    # The probes are lead-in enough for a client without a choice.
-    setting = client.lead_in(SATURATING, RATE) if len(client.system.client_settings(SATURATING)) > 1 else {}
+def highest_rate(client, rates=RATES, late_ms=LATE_MS, setting=None):
+    """Searches between two rates, with the client's best setting unless one is given."""
+    if setting is None:
+        # The probes are lead-in enough for a client without a choice.
+        setting = client.lead_in(SATURATING, RATE) if len(client.system.client_settings(SATURATING)) > 1 else {}
 
     def sustain(rate, share):
         with suppress(Overload):
             figures = client.run(setting | {"rate": round(rate), "backlog_seconds_max": BACKLOG_SECONDS}, share)
-            if figures[LAST_QUARTER] < LATE_MS and figures[CATCH_UP] < BACKLOG_SECONDS:
+            if figures[LAST_QUARTER] < late_ms and figures[CATCH_UP] < BACKLOG_SECONDS:
                 return figures | {RATE: round(rate)}
         return None
 
-    low, high = RATE_MIN, RATE_MAX
+    low, high = rates
     for _ in range(PROBES):
         middle = math.sqrt(low * high)
         low, high = (middle, high) if sustain(middle, PROBE_SHARE) else (low, middle)
@@ -161,6 +165,17 @@ def highest_rate(client):
         if figures := sustain(round(low * share, -1), 1):
             return figures
     raise Overload(f"even {low * share:.0f} records per second caused a backlog")
+
+
+def wait_until(condition, timeout, failure):
+    """Returns the seconds that it has waited, which are 0 if the condition holds at once."""
+    start, seconds = time.monotonic(), 0
+    while not condition():
+        if seconds > timeout:
+            raise RuntimeError(f"{failure} in {timeout} s")
+        time.sleep(0.2)
+        seconds = time.monotonic() - start
+    return seconds
 
 
 class Contestant(System):
@@ -171,6 +186,7 @@ class Contestant(System):
     warm_up_seconds = {}
     # The shortest warm-up of the cluster, which its first column gets.
     warm_up_seconds_min = 0
+    warm_up_loads = WARM_UP
     warmed_seconds = 0
 
     def client_settings(self, load):
@@ -224,6 +240,7 @@ class PyramidWithPushers(Contestant, Pyramid):
     s3_slowdown = 1
     # A smaller WAL than the 6 GiB of a default volume reaches its lasting size sooner.
     options = ("--max-memory-bytes=1GiB", "--max-wal-bytes=1GiB")
+    subscription_flags = ()
 
     def program(self):
         self.environment, self.pushers, self.wal_peak_mib = {}, [], 0
@@ -258,23 +275,25 @@ class PyramidWithPushers(Contestant, Pyramid):
         # A pusher outside Kubernetes needs a subscription, so that of the producer gets one without records.
         for name, stream in (("producer", "empty"), ("consumer", "bench-0")):
             self.cli("stream", "create", stream, *self.grants)
-            self.cli("sub", "apply", name, f"--stream={stream}", f"--attach={self.identity}", "--start-from=Latest")
+            self.cli("sub", "apply", name, f"--stream={stream}", f"--attach={self.identity}", "--start-from=Latest",
+                     *self.subscription_flags)
         self.created = 1
         super().prepare()
 
     @contextmanager
-    def endpoints(self, mode, streams):
+    def endpoints(self, mode, streams, producer_flags=None):
         if streams > self.created:
             self.cli("stream", "create", *(f"bench-{it}" for it in range(self.created, streams)), *self.grants)
             self.created = streams
         local, handler = free_port(), free_port()
         target = f"http://127.0.0.1:{handler}/" if mode == "http" else handler
-        ports = {"producer": local, "consumer": 0} if streams == 1 else {"producer": local}
+        flags = {"producer": (*(producer_flags or [f"--subscriptions=producer={target}"]), f"--local-listen=127.0.0.1:{local}")}
+        if streams == 1:
+            flags["consumer"] = (f"--subscriptions=consumer={target}", "--local-listen=127.0.0.1:0")
         self.pushers = [
             self.container(f"{name}-pusher", self.tools.pyramid.with_name("pyramid-pusher"), "--tls=../pod-tls",
-                           f"--writer={self.environment['PYRAMID_WRITER']}", f"--subscriptions={name}={target}",
-                           f"--local-listen=127.0.0.1:{port}", "--ops-listen=127.0.0.1:0")
-            for name, port in ports.items()]
+                           f"--writer={self.environment['PYRAMID_WRITER']}", "--ops-listen=127.0.0.1:0", *own_flags)
+            for name, own_flags in flags.items()]
         with ExitStack() as running:
             for pusher in self.pushers:
                 running.callback(pusher.stop, signal.SIGKILL)
@@ -288,14 +307,10 @@ class PyramidWithPushers(Contestant, Pyramid):
         return [writer_metrics([it]) for it in self.ports["ops-listen"]]
 
     def catch_up(self):
-        start, seconds = time.monotonic(), 0
-        while any(it["sealed_chunks"] > PENDING_CHUNKS_MAX or it["recovery_point_age_seconds"] > ARCHIVE_SECONDS_MAX
-                  for it in self.replica_metrics() if it["leader"]):
-            if seconds > DRAIN_TIMEOUT:
-                raise RuntimeError("the chunks and the archive did not catch up")
-            time.sleep(0.2)
-            seconds = time.monotonic() - start
-        return seconds
+        def has_caught_up():
+            return all(it["sealed_chunks"] <= PENDING_CHUNKS_MAX and it["recovery_point_age_seconds"] <= ARCHIVE_SECONDS_MAX
+                       for it in self.replica_metrics() if it["leader"])
+        return wait_until(has_caught_up, DRAIN_TIMEOUT, "the chunks and the archive did not catch up")
 
     def warm_up_round(self, run):
         """The WAL is purged in steps, so its size is compared with the largest of the earlier rounds."""

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Benchmarks Pyramid against Kafka, NATS JetStream and another build of Pyramid.
+"""Benchmarks Pyramid against Kafka, Debezium, NATS JetStream and another build of Pyramid.
 
 Each result is printed and saved at once, and a failure does not stop the other rows. table.py publishes FILE.
 If FILE was measured with the same programs, generator and settings, the selected cells are replaced in it.
@@ -15,15 +15,17 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 from comparison import BY_PROCESS, SECONDS, PyramidWithPushers
+from databases import Debezium, PyramidOutbox
 from peers import Kafka, Nats, SyncedNats
-from rows import BASELINE, COMPARISON, GROUPS, OURS, ROWS, RUNS
+from rows import BASELINE, COMPARISON, DATABASES, GROUPS, OURS, ROWS, RUN_COUNT, RUNS
 from summary import describe_machine, goals
-from systems import Tools
+from systems import Tools, machine_seconds
 from table import COLUMNS, markdown, table
 
 # Above this share of steal time, other virtual machines distort the figures, especially percentiles.
@@ -36,6 +38,8 @@ class Recorder:
 
     def __init__(self, results, arguments):
         self.results, self.arguments, self.failures, self.start = results, arguments, [], time.monotonic()
+        # The current run, counted from 0, the figures of each cell's runs so far, and the warm-ups of each column.
+        self.run_number, self.runs, self.warm_ups = 0, defaultdict(list), defaultdict(list)
 
     def log(self, text):
         print(f"{time.monotonic() - self.start:5.0f} s  {text}", file=sys.stderr, flush=True)
@@ -61,7 +65,7 @@ class Recorder:
 
     @contextmanager
     def attempt(self, rows, columns):
-        """After an error, marks those of the cells as failed that have no result."""
+        """After an error, marks those of the cells as failed that have no result in the current run."""
         try:
             yield
         except Exception as error:
@@ -69,21 +73,24 @@ class Recorder:
             self.log(f"error: {self.failures[-1]}: {type(error).__name__}: {error}")
             for row in rows:
                 for column in columns:
-                    self.save(row, column, self.results["rows"].get(row.name, {}).get(column, {"failed": True}))
+                    if len(self.runs[row.name, column]) <= self.run_number:
+                        self.save(row, column, {"failed": True})
 
     def run(self, row, column, subject):
-        """A row with a range has no result if any of its runs fails."""
-        count = self.arguments.runs if row.has_range and not self.arguments.quick else 1
-        first, *others = runs = [self.run_once(row, column, subject) for _ in range(count)]
-        self.save(row, column, {name: max(it[name] for it in runs) for name in first} | ({RUNS: runs} if others else {}))
+        """A cell has no result if any of its runs fails."""
+        runs = self.runs[row.name, column]
+        runs.append(self.run_once(row, column, subject))
+        if len(runs) > self.run_number:
+            combined = {name: row.combine(it[name] for it in runs) for name in runs[0]} | {RUNS: runs} if self.run_number else runs[0]
+            self.save(row, column, combined)
 
     def run_once(self, row, column, subject):
         if not self.arguments.quick:
             # Otherwise the kernel would write the dirty pages of the previous row during this one.
             os.sync()
-        stolen, start = stolen_seconds(), time.monotonic()
+        stolen, start = machine_seconds("steal"), time.monotonic()
         figures = row.measure(subject)
-        steal, by_process = (stolen_seconds() - stolen) / (time.monotonic() - start), figures.pop(BY_PROCESS, None)
+        steal, by_process = (machine_seconds("steal") - stolen) / (time.monotonic() - start), figures.pop(BY_PROCESS, None)
         self.log(f"{row.name} ({column}): " + "; ".join(f"{it} {row.format(it, figures[it])}" for it in row.units if it in figures))
         if by_process:
             self.log("    µs per record: " + ", ".join(f"{name} {value:,.1f}" for name, value in by_process.items()))
@@ -115,20 +122,15 @@ class Recorder:
                 is_connected = True
                 if needs_warm_up:
                     needs_warm_up = False
-                    self.results["warm_up"][column] = client.warm_up(mode)
-                    self.log(f"warm-up ({column}): {self.results['warm_up'][column]}")
+                    self.warm_ups[column].append(client.warm_up(mode))
+                    self.results["warm_up"][column] = self.warm_ups[column]
+                    self.log(f"warm-up ({column}): {self.warm_ups[column][-1]}")
                 while pending and client.is_usable:
                     row = pending.pop(0)
                     with self.attempt([row], [column]):
                         self.run(row, column, client)
             if not is_connected:
                 return
-
-
-def stolen_seconds():
-    """Returns how long the hypervisor has given this machine's cores to others, averaged over the cores."""
-    ticks = int(Path("/proc/stat").read_text().split()[8])
-    return ticks / os.sysconf("SC_CLK_TCK") / os.cpu_count()
 
 
 def checkout_commit():
@@ -192,6 +194,8 @@ def parse_arguments():
     parser.add_argument("--slow-sync", type=path, required=True, help="the program built from slow_sync.c")
     parser.add_argument("--nats", type=path, help="the program `nats-server`")
     parser.add_argument("--kafka", type=path, help="the directory with the JAR files of Kafka")
+    parser.add_argument("--kafka-tools", type=path, help="the directory with the JAR files of Kafka Connect")
+    parser.add_argument("--debezium", type=path, help="the directory with the JAR files of Debezium's connector for PostgreSQL")
     # Resolving the link would leave the virtual environment.
     parser.add_argument("--python", type=lambda it: Path(it).absolute(), default=sys.executable,
                         help="an interpreter with the packages of the recipes; by default this one")
@@ -202,14 +206,48 @@ def parse_arguments():
     parser.add_argument("--profile", default="unknown", help="the build profile of the programs")
     parser.add_argument("--seconds", type=float,
                         help=f"the duration of a load of the comparison, which also scales its warm-up; by default {SECONDS}")
-    parser.add_argument("--runs", type=int, default=3, help="how often the row `pods` runs; by default 3")
-    parser.add_argument("--quick", action="store_true", help=f"for tuning: no warm-up, and loads of {QUICK_SECONDS} s")
+    parser.add_argument("--runs", type=int, help=f"how often the rows with a range run; by default {RUN_COUNT}")
+    parser.add_argument("--quick", action="store_true", help=f"for tuning: one run, no warm-up, and loads of {QUICK_SECONDS} s")
     parser.add_argument("--columns", type=columns, default=list(COLUMNS), help=f"some of {','.join(COLUMNS)}")
     parser.add_argument("rows", type=rows, nargs="*", metavar="ROW", default=list(GROUPS.values()),
                         help=f"some of {', '.join(GROUPS | ROWS)}")
     arguments = parser.parse_args()
     arguments.seconds = arguments.seconds or (QUICK_SECONDS if arguments.quick else SECONDS)
+    arguments.runs = arguments.runs or (1 if arguments.quick else RUN_COUNT)
+    if arguments.debezium and not (arguments.kafka and arguments.kafka_tools):
+        parser.error("--debezium needs --kafka and --kafka-tools")
     return arguments
+
+
+def comparisons(tools, baseline):
+    """Returns the rows of each comparison, with its clusters as a setup, its tools and the prefix of its columns."""
+    def installed(*peers):
+        return [(setup, tools, "") for setup, program in peers if program]
+
+    logs = [(PyramidWithPushers, tools, ""), *installed((SyncedNats, tools.nats), (Kafka, tools.kafka), (Nats, tools.nats))]
+    if baseline:
+        logs.append((PyramidWithPushers, baseline, f"{BASELINE}-"))
+    return [(DATABASES, [(PyramidOutbox, tools, ""), *installed((Debezium, tools.debezium))]), (COMPARISON, logs)]
+
+
+def measure(recorder, rows, tools, baseline):
+    compared = comparisons(tools, baseline)
+    columns = [prefix + mode for _, clusters in compared for setup, _, prefix in clusters for mode in setup.warm_up_seconds]
+    for row in rows:
+        recorder.clear(row, [*columns, OURS, BASELINE] if baseline else [*columns, OURS])
+    for recorder.run_number in range(recorder.arguments.runs):
+        recorder.log(f"run {recorder.run_number + 1} of {recorder.arguments.runs}")
+        due = [row for row in rows if row.combine or not recorder.run_number]
+        for group, clusters in compared:
+            # Each run starts with another system, because an earlier system can leave the machine faster or slower.
+            first = recorder.run_number % len(clusters)
+            for cluster in clusters[first:] + clusters[:first]:
+                recorder.compare([row for row in due if row in group], *cluster)
+        for row in due:
+            if row not in DATABASES + COMPARISON:
+                recorder.run_alone(row, OURS, tools)
+                if baseline and row.has_baseline:
+                    recorder.run_alone(row, BASELINE, baseline)
 
 
 def main():
@@ -218,25 +256,11 @@ def main():
     rows = [row for row in ROWS.values() if any(row in it for it in arguments.rows)]
     with tempfile.TemporaryDirectory() as scratch:
         tools = Tools(arguments.programs / "pyramid", scratch, arguments.load, arguments.slow_sync, arguments.kafka,
-                      arguments.nats, arguments.python, arguments.logs)
+                      arguments.nats, arguments.python, arguments.logs, arguments.kafka_tools, arguments.debezium)
         baseline = arguments.baseline and replace(tools, pyramid=arguments.baseline / "pyramid")
-        results, compared = open_results(arguments, tools), [row for row in rows if row in COMPARISON]
+        results = open_results(arguments, tools)
         recorder = Recorder(results, arguments)
-        peers = ((SyncedNats, tools.nats), (Kafka, tools.kafka), (Nats, tools.nats))
-        clusters = [(PyramidWithPushers, tools, ""), *((setup, tools, "") for setup, program in peers if program)]
-        if baseline:
-            clusters.append((PyramidWithPushers, baseline, f"{BASELINE}-"))
-        columns = [prefix + mode for setup, _, prefix in clusters for mode in setup.warm_up_seconds]
-        columns += [OURS, BASELINE] if baseline else [OURS]
-        for row in rows:
-            recorder.clear(row, columns)
-        for cluster in clusters:
-            recorder.compare(compared, *cluster)
-        for row in rows:
-            if row not in compared:
-                recorder.run_alone(row, OURS, tools)
-                if baseline and row.has_baseline:
-                    recorder.run_alone(row, BASELINE, baseline)
+        measure(recorder, rows, tools, baseline)
     if not arguments.quick:
         for group in GROUPS.values():
             if measured := [row for row in group if row.name in results["rows"]]:

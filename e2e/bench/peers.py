@@ -8,10 +8,13 @@ from pathlib import Path
 from comparison import Contestant
 from systems import Cluster, Program, free_port, processor_seconds
 
-# These are the options of the start scripts of Kafka, without JMX and the GC log.
-JVM_OPTIONS = ("-Xmx1G", "-Xms1G", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20",
-               "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent",
-               "-XX:MaxInlineLevel=15", "-Djava.awt.headless=true")
+# These are the options of the start scripts of Kafka, without the heap, JMX and the GC log.
+JVM_OPTIONS = ("-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-XX:InitiatingHeapOccupancyPercent=35",
+               "-XX:+ExplicitGCInvokesConcurrent", "-XX:MaxInlineLevel=15", "-Djava.awt.headless=true",
+               # The next options are not theirs. A compiler thread that exits would take its CPU time with it.
+               "-XX:-UseDynamicNumberOfCompilerThreads",
+               # In a virtual machine, a broker can stall when it first touches a part of its heap.
+               "-XX:+AlwaysPreTouch")
 CLUSTER_ID = "cHlyYW1pZC1iZW5jaG1hcg"
 # The JVMs are warm when their compilers together use less than this.
 COMPILING_CORES_MAX = 0.1
@@ -41,11 +44,14 @@ class Kafka(Peer):
 
     def client_settings(self, load):
         # OpenMessaging's driver lingers for 1 ms, and Kafka's own client for 5 ms.
-        return [{"linger_ms": it} for it in (0, 1, 5)]
+        settings = [{"linger_ms": it} for it in (0, 1, 5)]
+        # The client splits a load that has more than 1 MB in flight, unless it may send larger batches.
+        if load.get("producers", 0) * load.get("records", 1) > 1_000:
+            settings.append({"linger_ms": 5, "batch_megabytes": 4})
+        return settings
 
     def programs(self, directories):
-        # A compiler thread that exits would take its CPU time with it.
-        java = ["java", *JVM_OPTIONS, "-XX:-UseDynamicNumberOfCompilerThreads", "-cp", f"{self.tools.kafka}/*"]
+        java = ["java", "-Xmx1G", "-Xms1G", *JVM_OPTIONS, "-cp", f"{self.tools.kafka}/*"]
         controller = f"127.0.0.1:{free_port()}"
         keystore = self.directory / "keystore.pem"
         keystore.write_text(self.key.read_text() + self.certificate.read_text())

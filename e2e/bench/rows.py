@@ -2,7 +2,6 @@
 
 import json
 import signal
-import statistics
 import subprocess
 import sys
 import time
@@ -10,17 +9,23 @@ from bisect import bisect
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
+from statistics import linear_regression, median
 
 import replay
-from comparison import (ATOMIC_RECORDS, BATCHES, BUSY, COMPILING, DELIVERED, LINGER, MANY_PRODUCERS, MEMORY, ONE_PRODUCER,
-                        QUIET, RATE, SERVER_CPU, SYNCS, TOTAL_CPU, highest_rate, steady)
+from comparison import (ATOMIC_RECORDS, BATCH_SIZE, BATCHES, BUSY, COMMITTED, COMPILING, DELIVERED, LINGER, MANY_PRODUCERS,
+                        MEMORY, ONE_PRODUCER, QUIET, RATE, SATURATING, SECONDS as LOAD_SECONDS, SERVER_CPU, SYNCS, TOTAL_CPU,
+                        PyramidWithPushers, highest_rate, steady)
+from databases import (CPU_BETWEEN, MEMORY_BETWEEN, SOURCE_CPU, SOURCE_WAL, TRANSACTION, fixed_rate,
+                       highest_transaction_rate)
 from many_pods import COUNTS, UNITS as POD_UNITS, ManyPods
-from systems import Pyramid, PyramidReplicated, pyramid_with
+from systems import Pyramid, PyramidReplicated, machine_seconds, pyramid_with
 
 # The columns of the rows that measure Pyramid alone.
 OURS, BASELINE = "pyramid", "baseline"
-# The figures of a row with a range are the highest of its runs, and this key has those of each run.
+# A cell of a row that runs several times has the figures of each run under this key.
 RUNS = "runs"
+# Such a row runs this often by default, and at least this often for the performance page.
+RUN_COUNT = 3
 
 RECORD_BYTES = 1024
 # The duration of a load that measures latency, and of one that measures a rate.
@@ -34,9 +39,14 @@ SLOWDOWN = 10
 CEILING_MEGABYTES_PER_SECOND, CEILING_SECONDS, CEILING_SKIPPED_SECONDS = 400, 45, 15
 SAMPLE_SECONDS = 0.5
 TRAFFIC_SECONDS = 5
+ARCHIVED_MEGABYTES_PER_SECOND = (1, 20)
+# The gRPC calls that allow so many appends in flight.
+CALLS = {256: 1, 4_000: 16}
 
 # The names of figures.
 CHUNKS, ARCHIVE, P99_RISE = "chunks", "archive", "p99, relative to alone"
+THROUGH_WRITER, ARCHIVED_DELAY = "bytes from the Writer at {} MB/s", "p50 to the handler at {} MB/s"
+HIGHEST, SATURATED, IDLE = "{:,} in flight: highest rate", "{:,} in flight: rate at full load", "{:,} in flight: idle CPU at full load"
 
 
 @dataclass
@@ -54,8 +64,8 @@ class Row:
     has_baseline: bool = True
     # The number of streams in a row of the comparison.
     streams: int = 1
-    # Whether the row runs several times, because its figures vary. Lower ones must be better.
-    has_range: bool = False
+    # Makes one figure of those of several runs. Without this function, the row runs once.
+    combine: callable = None
 
     def is_rate(self, name):
         """Returns whether a higher figure is better."""
@@ -69,14 +79,17 @@ class Row:
         if value is None:
             return ""
         unit = self.units[name]
-        digits = 0 if value >= 100 or name in (*COUNTS, LINGER, ATOMIC_RECORDS) else 1 if value >= 10 else 2
+        digits = 0 if value >= 100 or name in (*COUNTS, LINGER, BATCH_SIZE, ATOMIC_RECORDS) or unit == "bytes" else 1 if value >= 10 else 2
         return f"{value:,.{digits}f}{'' if unit in ('/s', '') else ' '}{unit}"
 
     def format_range(self, name, figures):
-        """Returns one of the figures of a column, as a range if its runs differ."""
-        highest = self.format(name, figures.get(name))
-        lowest = self.format(name, min(it.get(name) for it in figures.get(RUNS, [figures])))
-        return highest if lowest == highest else f"{lowest.split()[0]} to {highest}"
+        """Returns one of the figures of a column, with the range of its runs if they differ."""
+        figure = self.format(name, figures.get(name))
+        values = [it[name] for it in figures.get(RUNS, ()) if name in it]
+        lowest, highest = (self.format(name, it(values, default=None)).removesuffix("/s").partition(" ")[0] for it in (min, max))
+        if lowest == highest:
+            return figure
+        return f"{lowest} to {figure}" if self.combine is max else f"{figure}<br>({lowest} to {highest})"
 
 
 def append(system, *flags, producers=1, records=1, in_flight=1, **shape):
@@ -156,7 +169,7 @@ def ceiling(system):
         return samples[times[before - 1]]["appended_bytes_total"] if before else 0
 
     def rate(position):
-        return statistics.linear_regression(counted, list(map(position, counted))).slope * SLOWDOWN / 1e6
+        return linear_regression(counted, list(map(position, counted))).slope * SLOWDOWN / 1e6
     return {CHUNKS: rate(lambda now: samples[now]["chunks_shipped_plain_bytes_total"]), ARCHIVE: rate(archived_bytes)}
 
 
@@ -189,25 +202,77 @@ def traffic(system):
     return {name: (after[name] - before[name]) / appended * 100 for name in after} | {IN_CHUNKS: in_chunks * 100}
 
 
+class ArchivedOnly(PyramidWithPushers):
+    subscription_flags = ("--archived-only",)
+
+
+def archived_reads(tools):
+    """Counts the bytes that one consumer gets from the Writer with `archivedOnly`, as a percentage of those without it."""
+    def measure(setup):
+        with setup(tools) as system, system.connect("grpc", 1, LOAD_SECONDS) as client:
+            for megabytes in ARCHIVED_MEGABYTES_PER_SECOND:
+                load = {"records": 100, "rate": round(megabytes * 1e6 / 100 / RECORD_BYTES)}
+                client.run(load, 0.5)
+                before = sum(it["read_bytes_total"] for it in system.replica_metrics())
+                delay = client.run(load, 3)[DELIVERED["p50"]]
+                yield sum(it["read_bytes_total"] for it in system.replica_metrics()) - before, delay
+
+    figures = {}
+    for megabytes, (live, _), (archived, delay) in zip(ARCHIVED_MEGABYTES_PER_SECOND, list(measure(PyramidWithPushers)),
+                                                       list(measure(ArchivedOnly))):
+        figures |= {THROUGH_WRITER.format(megabytes): archived / live * 100, ARCHIVED_DELAY.format(megabytes): delay}
+    return figures
+
+
+def appends_in_flight(system):
+    """Repeats the row `highest` with more calls, and shows whether the cores have time left when the client saturates them."""
+    figures = {}
+    with system.connect("grpc", 1, LOAD_SECONDS) as client:
+        client.warm_up("grpc")
+        for in_flight, calls in CALLS.items():
+            figures[HIGHEST.format(in_flight)] = highest_rate(client, setting={"calls": calls})[RATE]
+            idle, start = machine_seconds("idle"), time.monotonic()
+            figures[SATURATED.format(in_flight)] = client.run(SATURATING | {"calls": calls})[RATE]
+            figures[IDLE.format(in_flight)] = (machine_seconds("idle") - idle) / (time.monotonic() - start) * 100
+    return figures
+
+
 DEFAULT_POD = ("--max-memory-bytes=1GiB", "--max-wal-bytes=6GiB")
 ACKNOWLEDGED_UNITS, DELIVERED_UNITS = {"p50": "ms", "p99": "ms"}, dict.fromkeys(DELIVERED.values(), "ms")
 COMMON_UNITS = {SERVER_CPU: "µs", TOTAL_CPU: "µs", MEMORY: "MiB", COMPILING: "cores", LINGER: "ms", ATOMIC_RECORDS: ""}
 RATE_UNITS = {RATE: "/s"} | ACKNOWLEDGED_UNITS | COMMON_UNITS
+COMMITTED_UNITS = dict.fromkeys(COMMITTED.values(), "ms")
+TRANSACTION_UNITS = COMMITTED_UNITS | {TRANSACTION: "ms", SOURCE_CPU: "µs", SOURCE_WAL: "bytes", CPU_BETWEEN: "µs", MEMORY_BETWEEN: "MiB"}
+DATABASES = [
+    Row("databases-200", "200 transactions per second", fixed_rate(200, share=2), TRANSACTION_UNITS, combine=median),
+    Row("databases-1000", "1,000 transactions per second", fixed_rate(1_000), TRANSACTION_UNITS, combine=median),
+    Row("databases-highest", "Highest rate without a backlog", highest_transaction_rate,
+        {RATE: "/s"} | COMMITTED_UNITS | {MEMORY_BETWEEN: "MiB"}, combine=median),
+]
 # The heaviest loads come last, so that their background work cannot disturb a latency.
 COMPARISON = [
-    Row("one", "One append at a time", steady(ONE_PRODUCER, "p50"), ACKNOWLEDGED_UNITS | {SYNCS: ""} | COMMON_UNITS),
-    Row("fixed-200", "200 single records per second", steady(QUIET, DELIVERED["p50"], share=2), DELIVERED_UNITS | COMMON_UNITS),
-    Row("fixed-3000", "3,000 single records per second", steady(BUSY, DELIVERED["p50"]), DELIVERED_UNITS | COMMON_UNITS),
-    Row("producers", "64 producers of single records", steady(MANY_PRODUCERS, RATE), RATE_UNITS),
+    Row("one", "One append at a time", steady(ONE_PRODUCER, "p50"), ACKNOWLEDGED_UNITS | {SYNCS: ""} | COMMON_UNITS,
+        combine=median),
+    Row("fixed-200", "200 single records per second", steady(QUIET, DELIVERED["p50"], share=2), DELIVERED_UNITS | COMMON_UNITS,
+        combine=median),
+    Row("fixed-3000", "3,000 single records per second", steady(BUSY, DELIVERED["p50"]), DELIVERED_UNITS | COMMON_UNITS,
+        combine=median),
+    Row("producers", "64 producers of single records", steady(MANY_PRODUCERS, RATE), RATE_UNITS, combine=median),
     Row("highest", "Highest rate of single records without a backlog", highest_rate,
-        {RATE: "/s"} | DELIVERED_UNITS | COMMON_UNITS),
-    Row("batches", "16 producers of batches of 100", steady(BATCHES, RATE), RATE_UNITS),
+        {RATE: "/s"} | DELIVERED_UNITS | COMMON_UNITS | {BATCH_SIZE: "MB"}, combine=median),
+    Row("batches", "16 producers of batches of 100", steady(BATCHES, RATE), RATE_UNITS | {BATCH_SIZE: "MB"}, combine=median),
     Row("streams", "64 producers on 1,000 streams, without a consumer (the worst layout for Kafka and NATS)",
         steady(MANY_PRODUCERS, RATE), RATE_UNITS, streams=1_000),
 ]
 # Each group is a table of the performance page. The rows run in this order.
 GROUPS = {
+    "databases": DATABASES,
     "comparison": COMPARISON,
+    "window": [
+        Row("in-flight", "Single records over gRPC", on(PyramidWithPushers, appends_in_flight),
+            {name.format(it): unit for it in CALLS for name, unit in ((HIGHEST, "/s"), (SATURATED, "/s"), (IDLE, "%"))},
+            has_baseline=False),
+    ],
     "limits": [
         Row("ceiling", f"{CEILING_MEGABYTES_PER_SECOND} MB/s on one stream, with the CPU taken out",
             on(pyramid_with(*DEFAULT_POD, s3_slowdown=SLOWDOWN), ceiling), {CHUNKS: "MB/s", ARCHIVE: "MB/s"},
@@ -221,6 +286,9 @@ GROUPS = {
     "traffic": [
         Row("traffic", "Bytes per appended byte, with 100 records per append", on(PyramidReplicated, traffic),
             dict.fromkeys((TO_FOLLOWER, *TRAFFIC_METRICS, IN_CHUNKS), "%"), has_baseline=False),
+        Row("archived", "One consumer with `archivedOnly`, relative to one without", archived_reads,
+            {name.format(it): unit for it in ARCHIVED_MEGABYTES_PER_SECOND
+             for name, unit in ((THROUGH_WRITER, "%"), (ARCHIVED_DELAY, "ms"))}, has_baseline=False),
     ],
     "history": [
         Row("shards", f"{replay.SHARDS} shards on {replay.PODS} Pods rebuild from history", replay.sharded_rebuild,
@@ -233,7 +301,7 @@ GROUPS = {
     ],
     "pods": [
         Row("pods", f"{ManyPods.pods:,} Pods on three replicas of {ManyPods.memory_mib // 1024} GiB",
-            on(ManyPods, ManyPods.measure), POD_UNITS, has_baseline=False, has_range=True),
+            on(ManyPods, ManyPods.measure), POD_UNITS, has_baseline=False, combine=max),
     ],
 }
 ROWS = {row.name: row for rows in GROUPS.values() for row in rows}

@@ -11,7 +11,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from comparison import DELIVERED, RATE, SYNCS
+import postgresql
+from comparison import COMMITTED, DELIVERED, RATE, SYNCS
 from many_pods import GOALS as POD_GOALS
 from replay import CLI, DECODED, PUSHER, REBUILD_TIME
 from rows import ARCHIVE, BASELINE, CHUNKS, OURS, P99_RISE, ROWS, values_of
@@ -34,6 +35,8 @@ SYNCED_PEERS = ("kafka-synced", "nats-synced")
 BASELINES = {OURS: BASELINE, "grpc": "baseline-grpc", "http": "baseline-http"}
 # In a row and a figure, one of Pyramid's columns must reach this multiple of the best of some others.
 RELATIVE_GOALS = [
+    *((row, name, column, 1, ("debezium-synced",)) for column in ("outbox-grpc", "outbox-http")
+      for row, name in (("databases-200", COMMITTED["p50"]), ("databases-1000", COMMITTED["p50"]), ("databases-highest", RATE))),
     ("batches", RATE, "grpc", 1, ("kafka-synced",)),
     ("producers", RATE, "http", 1.2, SYNCED_PEERS),
     ("producers", RATE, "grpc", 2, ("nats-synced",)),
@@ -79,13 +82,13 @@ def synced_write_ms():
 
 
 def describe_machine(tools):
-    """Returns the CPU model, the number of usable cores, and the speed of the disk with and without the delay."""
+    """Returns the CPU model, the number of usable cores, PostgreSQL's version, and the speed of the disk with and without the delay."""
     def sync_ms(*prefix):
         command = [*prefix, sys.executable, Path(__file__).resolve()]
         return float(subprocess.run(command, cwd=tools.scratch, check=True, stdout=subprocess.PIPE).stdout)
     model = re.search(r"(?m)^model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
     return {"cpu": model[1] if model else platform.machine(), "cores": len(os.sched_getaffinity(0)),
-            "sync_ms": sync_ms(), "delayed_sync_ms": sync_ms(tools.slow_sync, str(SYNC_DELAY_US), "syncs"),
+            "postgresql": postgresql.version(), "sync_ms": sync_ms(), "delayed_sync_ms": sync_ms(tools.slow_sync, str(SYNC_DELAY_US), "syncs"),
             "disk_megabytes_per_second": round(disk_bandwidth(tools.scratch))}
 
 

@@ -42,6 +42,8 @@ class Tools:
     nats: Path | None = None
     python: Path | None = None
     logs: Path | None = None
+    kafka_tools: Path | None = None
+    debezium: Path | None = None
 
 
 class Program:
@@ -276,10 +278,16 @@ def writer_metrics(addresses):
     return values
 
 
-def processor_seconds(pid):
+def processor_seconds(pid, with_exited_children=False):
     """Returns the CPU time of a process, or with `PID/task/ID` that of a thread."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return sum(map(int, fields[11:15 if with_exited_children else 13])) / os.sysconf("SC_CLK_TCK")
+
+
+def machine_seconds(state):
+    """Returns how long the average core has been `idle`, or lost to other virtual machines as `steal` time."""
+    ticks = Path("/proc/stat").read_text().split()[1:]
+    return sum(int(ticks[it]) for it in {"idle": (3, 4), "steal": (7,)}[state]) / os.sysconf("SC_CLK_TCK") / os.cpu_count()
 
 
 def self_signed(directory, name):

@@ -9,26 +9,33 @@ import json
 import re
 import sys
 from pathlib import Path
+from statistics import median
 
 import plot
-from comparison import DELIVERED, MEMORY, RATE, SERVER_CPU
-from rows import BASELINE, GROUPS, OURS, ROWS, RUNS, values_of
+from comparison import COMMITTED, DELIVERED, MEMORY, RATE, SERVER_CPU
+from rows import BASELINE, GROUPS, OURS, ROWS, RUN_COUNT, RUNS, values_of
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "e2e/bench/results.json"
 PAGE = ROOT / "docs/reference/performance.md"
 CHART = ROOT / "docs/images/performance.svg"
-COLUMNS = {OURS: "Measured", "grpc": "Pyramid, gRPC", "http": "Pyramid, HTTP", "kafka-synced": "Kafka, synced",
+DATABASE_COLUMNS = {"outbox-grpc": "Pyramid's outbox, gRPC", "outbox-http": "Pyramid's outbox, HTTP",
+                    "debezium-synced": "Debezium, tuned, synced", "debezium-tuned": "Debezium, tuned",
+                    "debezium-default": "Debezium, default"}
+COLUMNS = {OURS: "Measured", **DATABASE_COLUMNS, "grpc": "Pyramid, gRPC", "http": "Pyramid, HTTP", "kafka-synced": "Kafka, synced",
            "nats-synced": "NATS, synced", "kafka-default": "Kafka, default", "nats-default": "NATS, default",
            BASELINE: "Baseline", "baseline-grpc": "Baseline, gRPC", "baseline-http": "Baseline, HTTP"}
 # The page describes one commit, so the baseline is only in results.json.
 PUBLISHED = [it for it in COLUMNS if not it.startswith(BASELINE)]
-# The top of the page has these figures of the rows, and a chart of some of them for the systems that sync.
+# The summary of the comparison has these figures of its rows.
 SUMMARY = [("one", "p50"), ("fixed-200", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p99"]),
            ("producers", RATE), ("producers", SERVER_CPU), ("highest", RATE), ("batches", RATE), ("batches", SERVER_CPU),
            ("batches", MEMORY)]
-CHARTED = [("one", "p50"), ("fixed-3000", DELIVERED["p50"]), ("producers", RATE), ("batches", RATE)]
-SYNCED = ["grpc", "http", "kafka-synced", "nats-synced"]
+# The chart has these figures, for the systems that sync.
+CHARTED = [("databases-200", COMMITTED["p50"]), ("databases-highest", RATE), ("one", "p50"), ("fixed-3000", DELIVERED["p50"]),
+           ("producers", RATE), ("batches", RATE)]
+CHARTED_COLUMNS = {"outbox-grpc": "Pyramid, gRPC", "outbox-http": "Pyramid, HTTP", "debezium-synced": "Debezium, synced"}
+CHARTED_COLUMNS |= {it: COLUMNS[it] for it in ("grpc", "http", "kafka-synced", "nats-synced")}
 
 
 def markdown(titles, lines):
@@ -51,40 +58,51 @@ def table(results, rows, columns):
     return markdown(["Workload", "Figure", *map(COLUMNS.get, columns)], lines)
 
 
-def cell(results, row, name, column):
-    return row.format(name, values_of(results, row, name).get(column)) or "no result"
-
-
 def summary(results):
-    columns = [it for it in PUBLISHED if it != OURS]
-    lines = ([ROWS[row].title, name, *(cell(results, ROWS[row], name, it) for it in columns)] for row, name in SUMMARY)
+    def cell(row, name, column):
+        return ROWS[row].format_range(name, results["rows"][row].get(column, {})) or "no result"
+
+    columns = [it for it in PUBLISHED if it not in (OURS, *DATABASE_COLUMNS)]
+    lines = ([ROWS[row].title, name, *(cell(row, name, it) for it in columns)] for row, name in SUMMARY)
     return markdown(["Workload", "Figure", *map(COLUMNS.get, columns)], lines)
 
 
 def chart(results):
     def panel(row, name):
         values = values_of(results, row, name)
-        bars = [(COLUMNS[it], values.get(it, 0), cell(results, row, name, it), it in ("grpc", "http")) for it in SYNCED]
-        return plot.bar_panel(row.title, f"{name}; {'higher' if row.is_rate(name) else 'lower'} is better", bars)
+        bars = [(title, values.get(it, 0), row.format(name, values.get(it)) or "no result", title.startswith("Pyramid"))
+                for it, title in CHARTED_COLUMNS.items() if it in results["rows"][row.name]]
+        title = f"Two databases: {row.title.lower()}" if row in GROUPS["databases"] else row.title
+        return plot.bar_panel(title, f"{name}; {'higher' if row.is_rate(name) else 'lower'} is better", bars)
 
     return plot.grid([panel(ROWS[row], name) for row, name in CHARTED], plot.BARS_WIDTH, plot.BARS_HEIGHT)
 
 
 def machine(results):
     found = results["machine"]
-    steal = max(figures.get("steal", 0) for row in results["rows"].values() for figures in row.values())
+    steal = [run["steal"] for row in results["rows"].values() for column, cell in row.items()
+             for run in cell.get(RUNS, [cell]) if column in PUBLISHED and "steal" in run]
     return (f"Commit {results['commit']} (build profile: {results['profile']}) was measured on {found['cores']} cores "
-            f"({found['cpu']}). Each load of the comparison ran once, for {results['seconds']:g} s, "
+            f"({found['cpu']}), with PostgreSQL {found['postgresql']}. Each load of a comparison lasted {results['seconds']:g} s, "
             "or twice as long at 200 records per second. "
             f"The disk writes {found['disk_megabytes_per_second']:,} MB/s, and syncs in {found['sync_ms']:.2f} ms, or in "
             f"{found['delayed_sync_ms']:.2f} ms with the delay of the comparison. "
-            f"Other virtual machines took up to {steal:.0%} of the CPU time of a row.")
+            f"The steal time, which other virtual machines took, was {median(steal):.1%} of the CPU time in the median load, "
+            f"and {max(steal):.1%} at most.")
 
 
 def warm_up(results):
-    lines = ([COLUMNS[column], f"{it['seconds']} s", "yes" if it["is_warm"] else "**no**", it["state"]]
-             for column, it in results["warm_up"].items() if column in PUBLISHED)
-    return markdown(["Column", "Warm-up", "Condition reached", "In its last round"], lines)
+    def line(column, runs):
+        seconds = ", ".join(str(it["seconds"]) for it in runs)
+        return [COLUMNS[column], f"{seconds} s", f"{sum(it['is_warm'] for it in runs)} of {len(runs)}", runs[-1]["state"]]
+
+    lines = (line(it, results["warm_up"][it]) for it in PUBLISHED if it in results["warm_up"])
+    return markdown(["Column", "Warm-up of each run", "Runs that reached the condition", "At the end of the last warm-up"], lines)
+
+
+def lacks_runs(results, row):
+    cells = [it for column, it in results["rows"][row.name].items() if column in PUBLISHED and "failed" not in it]
+    return row.combine and any(len(it.get(RUNS, ())) < RUN_COUNT for it in cells)
 
 
 def files(results):
@@ -110,8 +128,8 @@ def main():
         sys.exit(f"{arguments.results} lacks the commit or the rows; run `make bench-publish` in a git checkout")
     if results.get("is_quick"):
         sys.exit(f"{arguments.results} was measured without a warm-up; run `make bench-publish`")
-    if missing := " ".join(it for it in ROWS if it not in results["rows"]):
-        sys.exit(f'{arguments.results} lacks rows; run `make bench-publish ROWS="{missing}"`')
+    if missing := " ".join(it for it, row in ROWS.items() if it not in results["rows"] or lacks_runs(results, row)):
+        sys.exit(f'{arguments.results} lacks rows, or some of their {RUN_COUNT} runs; run `make bench-publish ROWS="{missing}"`')
     for path, content in files(results).items():
         if not arguments.check:
             path.write_text(content, encoding="utf-8")

@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"hash/crc32"
 	"iter"
 	"log"
 	"net"
@@ -19,14 +20,18 @@ const (
 	batchRecords, recordValue, recordKey                       = 5, 1, 3
 	pushBase, pushBatches, pushNext, pushCursor                = 3, 4, 5, 8
 	pushAccepted, pushWrongOffset, resultPosition              = 1, 2, 1
+	pushTicket, pushSQLResponse                                = 12, 5
 )
+
+// A call has up to 256 appends in flight, so this many calls allow inFlightMax.
+const callsMax = 16
 
 // A fixed window holds the largest push, and saves the pings with which gRPC would size it.
 const windowBytes = 4 << 20
 
-// openGrpc pipelines all appends in one call. The pusher retries what it can, so a refusal is fatal.
+// openGrpc pipelines all appends in one call, unless a load asks for more calls.
 func openGrpc(pusher, handler string, g *generator) (producer, error) {
-	if err := serveGrpc(handler, g); err != nil {
+	if err := serveGrpc(handler, memoryHandler(g)); err != nil {
 		return nil, err
 	}
 	client, err := grpc.NewClient(pusher, grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -34,62 +39,97 @@ func openGrpc(pusher, handler string, g *generator) (producer, error) {
 	if err != nil {
 		return nil, err
 	}
-	call, err := client.NewStream(background, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
-		"/pyramid.v1.Local/Append", grpc.ForceCodec(codec{}))
-	if err != nil {
-		return nil, err
+	var calls [callsMax]func() *appendCall
+	for index := range calls {
+		calls[index] = sync.OnceValue(func() *appendCall { return openAppendCall(client) })
 	}
-	pending := make(chan func(error), inFlightMax)
-	go func() {
-		for {
-			var response message
-			if err := call.RecvMsg(&response); err != nil {
-				log.Fatal("append: ", err)
-			}
-			if refusal := response.field(appendRefused); refusal != nil {
-				log.Fatalf("append: %s", refusal.field(refusalMessage))
-			}
-			(<-pending)(nil)
-		}
-	}()
-	var sending sync.Mutex
-	return func(_ load, stream int, records []record, done func(error)) {
+	return func(load load, stream int, records []record, done func(error)) {
 		var scratch [recordBytes + 64]byte
 		batch := make(message, 0, len(records)*len(scratch))
 		for _, r := range records {
 			batch = batch.with(batchRecords, message(scratch[:0]).with(recordValue, r.value).with(recordKey, r.key))
 		}
-		request := message{}.with(appendStream, []byte(streamName(stream))).with(appendRecords, batch)
-		sending.Lock()
-		defer sending.Unlock()
-		pending <- done
-		// RecvMsg reports why a call has failed.
-		_ = call.SendMsg(request)
+		// A key always takes the same call, so that its records stay in order.
+		call := calls[int(crc32.ChecksumIEEE(records[0].key))%max(load.Calls, 1)]()
+		call.send(message{}.with(appendStream, []byte(streamName(stream))).with(appendRecords, batch), done)
 	}, nil
 }
 
-// serveGrpc follows docs/reference/push-protocol.md without shards, with its positions in memory.
-func serveGrpc(address string, g *generator) error {
+// appendCall is one call of Local.Append. The pusher retries what it can, so a refusal is fatal.
+type appendCall struct {
+	stream  grpc.ClientStream
+	sending sync.Mutex
+	pending chan func(error)
+}
+
+func openAppendCall(client *grpc.ClientConn) *appendCall {
+	stream, err := client.NewStream(background, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true},
+		"/pyramid.v1.Local/Append", grpc.ForceCodec(codec{}))
+	if err != nil {
+		log.Fatal("append: ", err)
+	}
+	call := &appendCall{stream: stream, pending: make(chan func(error), inFlightMax)}
+	go func() {
+		for {
+			var response message
+			if err := stream.RecvMsg(&response); err != nil {
+				log.Fatal("append: ", err)
+			}
+			if refusal := response.field(appendRefused); refusal != nil {
+				log.Fatalf("append: %s", refusal.field(refusalMessage))
+			}
+			(<-call.pending)(nil)
+		}
+	}()
+	return call
+}
+
+func (call *appendCall) send(request message, done func(error)) {
+	call.sending.Lock()
+	defer call.sending.Unlock()
+	call.pending <- done
+	// RecvMsg reports why a call has failed.
+	_ = call.stream.SendMsg(request)
+}
+
+// memoryHandler follows docs/reference/push-protocol.md without shards, with its positions in memory.
+func memoryHandler(g *generator) func(push message) (message, error) {
 	var mutex sync.Mutex
 	positions := map[string]message{}
-	handle := func(_ any, _ context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-		var push message
-		if err := decode(&push); err != nil {
-			return nil, err
-		}
+	return func(push message) (message, error) {
 		mutex.Lock()
 		defer mutex.Unlock()
 		cursor := string(push.field(pushCursor))
 		if stored := positions[cursor]; !bytes.Equal(stored, push.field(pushBase)) {
 			return message{}.with(pushWrongOffset, message{}.with(resultPosition, stored)), nil
 		}
-		for batch := range push.fields(pushBatches) {
-			for r := range batch.fields(batchRecords) {
-				g.receive(record{r.field(recordKey), r.field(recordValue)})
-			}
+		for r := range pushedRecords(push) {
+			g.receive(r)
 		}
 		positions[cursor] = push.field(pushNext)
 		return message{}.with(pushAccepted, message{}.with(resultPosition, positions[cursor])), nil
+	}
+}
+
+func pushedRecords(push message) iter.Seq[record] {
+	return func(yield func(record) bool) {
+		for batch := range push.fields(pushBatches) {
+			for r := range batch.fields(batchRecords) {
+				if !yield(record{r.field(recordKey), r.field(recordValue)}) {
+					return
+				}
+			}
+		}
+	}
+}
+
+func serveGrpc(address string, handlePush func(push message) (message, error)) error {
+	handle := func(_ any, _ context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+		var push message
+		if err := decode(&push); err != nil {
+			return nil, err
+		}
+		return handlePush(push)
 	}
 	listener, err := net.Listen("tcp", address)
 	if err != nil {

@@ -20,17 +20,9 @@ func openHTTP(pusher, handler string, g *generator) producer {
 		log.Fatal(http.ListenAndServe(handler, &httpHandler{generator: g, positions: map[string]string{}}))
 	}()
 	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: connectionsMax, DisableCompression: true}}
-	// Lasting goroutines keep their stacks, which would otherwise grow in every request.
-	requests := make(chan func())
-	for range connectionsMax {
-		go func() {
-			for request := range requests {
-				request()
-			}
-		}()
-	}
+	start := workers(connectionsMax)
 	return func(_ load, stream int, records []record, done func(error)) {
-		requests <- func() { done(post(client, "http://"+pusher+"/v1/streams/"+streamName(stream)+"/records", records)) }
+		start(func() { done(post(client, "http://"+pusher+"/v1/streams/"+streamName(stream)+"/records", records)) })
 	}
 }
 

@@ -14,27 +14,44 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
+// kafkaSetting is a setting of the producer. A synced broker syncs each batch on its own, so its rate follows
+// the size of the batches.
+type kafkaSetting struct {
+	// How long the client waits for more records.
+	LingerMs int `json:"linger_ms"`
+	// The largest batch, in megabytes. 0 keeps the default of 1 MB.
+	BatchMegabytes int `json:"batch_megabytes"`
+}
+
+const kafkaBatchMegabytesMax = 4
+
+// A client's setting is fixed, so there is a client for each setting that peers.py tries.
+var kafkaSettings = []kafkaSetting{{0, 0}, {1, 0}, {5, 0}, {5, kafkaBatchMegabytesMax}}
+
+func (s kafkaSetting) options() []kgo.Opt {
+	options := []kgo.Opt{kgo.ProducerLinger(time.Duration(s.LingerMs) * time.Millisecond)}
+	if s.BatchMegabytes > 0 {
+		options = append(options, kgo.ProducerBatchMaxBytes(int32(s.BatchMegabytes*1e6)))
+	}
+	return options
+}
+
 // kafka is the addresses of the brokers.
 type kafka []string
 
 // openKafka uses one topic, with a partition for each stream.
 func openKafka(k kafka, isSynced bool, g *generator) (producer, error) {
 	topic := fmt.Sprint("bench-", g.streams)
-	// A client's linger is fixed, so there is one for each that peers.py tries.
-	clients := map[int]*kgo.Client{}
-	for _, lingerMs := range []int{0, 1, 5} {
-		client, err := k.connect(kgo.ProducerLinger(time.Duration(lingerMs) * time.Millisecond))
+	clients := map[kafkaSetting]*kgo.Client{}
+	for _, setting := range kafkaSettings {
+		client, err := k.connect(setting.options()...)
 		if err != nil {
 			return nil, err
 		}
-		clients[lingerMs] = client
+		clients[setting] = client
 	}
-	admin := kadm.NewClient(clients[0])
-	if err := k.createTopic(admin, topic, g.streams); err != nil {
+	if err := k.prepareTopic(kadm.NewClient(clients[kafkaSetting{}]), topic, g.streams, isSynced); err != nil {
 		return nil, err
-	}
-	if err := retry(func() error { return setSynced(admin, topic, isSynced) }); err != nil {
-		return nil, fmt.Errorf("set flush.messages: %w", err)
 	}
 	if g.hasConsumer {
 		consumer, err := k.connect(kgo.ConsumeTopics(topic), kgo.ConsumerGroup(fmt.Sprint("bench-", os.Getpid())),
@@ -53,9 +70,9 @@ func openKafka(k kafka, isSynced bool, g *generator) (producer, error) {
 		}()
 	}
 	return func(load load, stream int, records []record, done func(error)) {
-		client, pending := clients[load.LingerMs], len(records)
+		client, pending := clients[load.kafkaSetting], len(records)
 		if client == nil {
-			log.Fatalf("no client lingers for %d ms; add one in openKafka", load.LingerMs)
+			log.Fatalf("no client has the setting %+v; add it to kafkaSettings", load.kafkaSetting)
 		}
 		// The client calls promises one at a time.
 		var failure error
@@ -80,9 +97,22 @@ func (k kafka) connect(options ...kgo.Opt) (*kgo.Client, error) {
 		kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
 }
 
+func (k kafka) prepareTopic(admin *kadm.Client, topic string, partitions int, isSynced bool) error {
+	if err := k.createTopic(admin, topic, partitions); err != nil {
+		return err
+	}
+	if err := retry(func() error { return setSynced(admin, topic, isSynced) }); err != nil {
+		return fmt.Errorf("set flush.messages: %w", err)
+	}
+	return nil
+}
+
 // createTopic puts a replica of each partition on every broker, and waits until all leaders respond.
 func (k kafka) createTopic(admin *kadm.Client, topic string, partitions int) error {
-	configs := map[string]*string{"min.insync.replicas": new(strconv.Itoa(len(k)/2 + 1))}
+	configs := map[string]*string{
+		"min.insync.replicas": new(strconv.Itoa(len(k)/2 + 1)),
+		"max.message.bytes":   new(strconv.Itoa(kafkaBatchMegabytesMax * 1e6)),
+	}
 	err := retry(func() error {
 		_, err := admin.CreateTopic(background, int32(partitions), int16(len(k)), configs, topic)
 		if errors.Is(err, kerr.TopicAlreadyExists) {

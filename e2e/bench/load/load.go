@@ -27,10 +27,13 @@ const (
 type load struct {
 	Producers, Rate, Records int
 	Seconds                  float64
+	// If this is set, each producer stops after so many appends.
+	Appends int
+	// Pyramid's gRPC client divides the keys among this many calls, or else uses one.
+	Calls int
 	// A fixed rate is abandoned once the consumer is this far behind it.
 	BacklogSecondsMax float64 `json:"backlog_seconds_max"`
-	// How long Kafka's client waits for more records.
-	LingerMs int `json:"linger_ms"`
+	kafkaSetting
 	// Whether NATS gets the records of an append as an atomic batch, or one by one.
 	IsAtomic bool `json:"is_atomic"`
 }
@@ -152,7 +155,7 @@ func (g *generator) prime() error {
 func (g *generator) runProducers(load load) {
 	concurrently(load.Producers, func(int) error {
 		acknowledged := make(chan struct{}, 1)
-		for time.Since(g.begin).Seconds() < load.Seconds {
+		for sent := 0; time.Since(g.begin).Seconds() < load.Seconds && (load.Appends == 0 || sent < load.Appends); {
 			if _, missing, err := g.progress(); err != nil {
 				break
 			} else if missing > backlogRecordsMax {
@@ -161,6 +164,7 @@ func (g *generator) runProducers(load load) {
 			}
 			g.send(load, time.Now(), func() { acknowledged <- struct{}{} })
 			<-acknowledged
+			sent++
 		}
 		return nil
 	})
@@ -211,20 +215,21 @@ func (g *generator) run(load load, timeout time.Duration) (map[string]any, error
 		return map[string]any{"failure": "the consumer fell too far behind"}, g.deliveryError
 	}
 	report := map[string]any{"records": len(g.timings), "seconds": time.Since(g.begin).Seconds()}
-	report["acknowledged_ms"] = percentiles(g.timings, func(t timing) int64 { return t.acknowledged })
+	report["acknowledged_ms"] = percentiles(g.timings, func(t timing) int64 { return t.acknowledged - t.due })
 	if g.hasConsumer {
-		delivered := func(t timing) int64 { return t.delivered }
+		delivered := func(t timing) int64 { return t.delivered - t.due }
 		report["delivered_ms"] = percentiles(g.timings, delivered)
+		report["after_acknowledgement_ms"] = percentiles(g.timings, func(t timing) int64 { return t.delivered - t.acknowledged })
 		report["last_quarter_ms"] = percentiles(g.timings[len(g.timings)*3/4:], delivered)
 	}
 	return report, g.deliveryError
 }
 
-// percentiles are exact, in milliseconds from the due time.
-func percentiles(timings []timing, end func(timing) int64) map[string]float64 {
+// percentiles are exact, and in milliseconds.
+func percentiles(timings []timing, duration func(timing) int64) map[string]float64 {
 	micros := make([]int64, len(timings))
 	for index, timing := range timings {
-		micros[index] = end(timing) - timing.due
+		micros[index] = duration(timing)
 	}
 	slices.Sort(micros)
 	at := func(percent int) float64 { return float64(micros[(len(micros)-1)*percent/100]) / 1e3 }
@@ -240,6 +245,20 @@ func concurrently(count int, run func(index int) error) error {
 	}
 	running.Wait()
 	return errors.Join(errs...)
+}
+
+// workers returns a function that hands a job to one of count goroutines, and blocks while all are busy.
+// Lasting goroutines keep their stacks, which would otherwise grow in every job.
+func workers(count int) func(job func()) {
+	jobs := make(chan func())
+	for range count {
+		go func() {
+			for job := range jobs {
+				job()
+			}
+		}()
+	}
+	return func(job func()) { jobs <- job }
 }
 
 // sleepUntil uses a system call, because Go's timers can be a millisecond late.

@@ -1,4 +1,4 @@
-// Command pyramid-load puts the same load on Pyramid, Kafka and NATS JetStream.
+// Command pyramid-load puts the same load on Pyramid, Kafka, NATS JetStream and Debezium.
 package main
 
 import (
@@ -17,12 +17,15 @@ import (
 var errUsage = errors.New(`usage:
   pyramid-load grpc|http PUSHER,HANDLER STREAMS
   pyramid-load kafka-synced|kafka-default|nats-synced|nats-default SERVER[,SERVER...] STREAMS
+  pyramid-load outbox-grpc|outbox-http SOURCE_URL,TARGET_URL,HANDLER 1
+  pyramid-load debezium-synced|debezium-tuned|debezium-default SOURCE_URL,TARGET_URL,BROKER[,BROKER...] 1
 
 It prints {} once it is connected. It then reads loads as JSON, such as
 {"producers": 64, "records": 1, "seconds": 10}, and prints a report for each.
 A single stream has a consumer. It exits if that does not get every acknowledged record once.
 Pyramid's streams bench-0, bench-1 and so on must exist, and a pusher must deliver to HANDLER.
-Kafka and NATS are reached with TLS; SSL_CERT_FILE names their certificate.`)
+Kafka and NATS are reached with TLS; SSL_CERT_FILE names their certificate.
+With two URLs, an append is a transaction in one PostgreSQL, and the consumer commits to the other.`)
 
 // This many streams are created, or get their first record, at a time.
 const setupConcurrency = 32
@@ -81,6 +84,19 @@ func open(mode string, addresses []string, g *generator) (producer, error) {
 	case mode == "nats-synced" || mode == "nats-default":
 		// Syncing is a setting of the servers.
 		return openNats(addresses, g)
+	case (mode == "outbox-grpc" || mode == "outbox-http") && len(addresses) == 3:
+		services, err := openServices(addresses[0], addresses[1], g)
+		if err != nil {
+			return nil, err
+		}
+		return services.openOutbox(mode == "outbox-grpc", addresses[2])
+	case strings.HasPrefix(mode, "debezium-") && len(addresses) >= 3:
+		services, err := openServices(addresses[0], addresses[1], g)
+		if err != nil {
+			return nil, err
+		}
+		// Tuning is a setting of the connector.
+		return services.openDebezium(addresses[2:], mode == "debezium-synced")
 	}
 	return nil, errUsage
 }

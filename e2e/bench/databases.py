@@ -1,0 +1,208 @@
+"""The systems that copy from one PostgreSQL to another: Pyramid's outbox, and Debezium with Kafka.
+
+load/databases.go has the transactions and the projection, which are the same for both.
+"""
+
+import json
+import signal
+import time
+import urllib.request
+from contextlib import contextmanager
+from glob import glob
+
+from comparison import (ARCHIVE_SECONDS_MAX, DRAIN_TIMEOUT, LATE_MS, MANY_PRODUCERS, MEMORY, ONE_PRODUCER, SERVER_CPU,
+                        Contestant, PyramidWithPushers, highest_rate, wait_until)
+from peers import JVM_OPTIONS, Kafka
+from postgresql import postgresql
+from systems import START_TIMEOUT, Program, free_port
+
+# The search for the highest rate bisects this range, to within 6%.
+RATES = (500, 20_000)
+# By default, Debezium waits this long between two polls, which is no backlog. All columns get this allowance.
+POLL_MS = 500
+# The pusher deletes rows every 2 s, once their records are archived. Older rows count as a backlog.
+ROW_SECONDS_MAX = ARCHIVE_SECONDS_MAX + 2 * 2
+
+# The names of figures.
+TRANSACTION, SOURCE_CPU, SOURCE_WAL = "p50 of the source's transaction", "source database: CPU", "source database: WAL"
+CPU_BETWEEN, MEMORY_BETWEEN = "in between: CPU", "in between: memory"
+
+TOTALS = "(customer text PRIMARY KEY, orders bigint NOT NULL, cents bigint NOT NULL, last_order bigint)"
+SOURCE_TABLES = f"""CREATE TABLE customers {TOTALS};
+                    INSERT INTO customers SELECT 'customer-' || n, 0, 0 FROM generate_series(0, 1023) AS n"""
+
+
+class TwoDatabases(Contestant):
+    """Adds a source and a target server to a system. Both have delayed syncs."""
+
+    warm_up_loads = ((MANY_PRODUCERS, 0.6), ({"rate": 1_000}, 0.2), (ONE_PRODUCER, 0.2))
+    source_settings = ()
+
+    def prepare(self):
+        super().prepare()
+        self.source = self.cleanup.enter_context(postgresql(*self.source_settings, wrap=self.on_volume))
+        self.target = self.cleanup.enter_context(postgresql(wrap=self.on_volume))
+        self.source.query(SOURCE_TABLES)
+        self.target.query(f"CREATE TABLE totals {TOTALS}")
+
+    def clean_up(self):
+        """Does the work that the source has deferred, so that each load is charged for its own."""
+        self.source.query("VACUUM")
+
+    def source_usage(self):
+        """Returns the CPU microseconds and the bytes of WAL since the start."""
+        return {SOURCE_CPU: self.source.processor_seconds() * 1e6,
+                SOURCE_WAL: int(self.source.value("pg_current_wal_insert_lsn() - '0/0'"))}
+
+    def check(self):
+        """Each customer's number of orders, their sum and the last one must be equal in both databases."""
+        source = set(self.source.query("SELECT * FROM customers WHERE orders > 0").splitlines())
+        if different := sorted(source ^ set(self.target.query("TABLE totals").splitlines())):
+            raise RuntimeError(f"{len(different)} rows are only in the source or only in the projection, such as {different[:4]}")
+
+
+class PyramidOutbox(TwoDatabases, PyramidWithPushers):
+    """The producer's pusher sends the outbox."""
+
+    warm_up_seconds = {"outbox-grpc": 30, "outbox-http": 10}
+    warm_up_seconds_min = 30
+    subscription_flags = ("--mode=Exclusive",)
+    # These loads do not fill the WAL, so it keeps growing.
+    warm_up_round = Contestant.warm_up_round
+
+    def prepare(self):
+        super().prepare()
+        for database in (self.source, self.target):
+            database.query(self.cli("sql", "postgresql"))
+        # With the default of a day, no load would pay for deleting its rows.
+        self.source.query("UPDATE pyramid_outbox_settings SET retention = '0'")
+
+    @contextmanager
+    def endpoints(self, mode, streams):
+        outbox = ("--outbox=bench-0", f"--outbox-url={self.source.url}")
+        with super().endpoints(mode.removeprefix("outbox-"), streams, outbox) as (_, handler):
+            yield self.source.url, self.target.url, handler
+
+    def wait_for_deletion(self, seconds):
+        """Waits until the outbox has no row that is older than this. Returns the seconds that it took."""
+        has_older = f"extract(epoch FROM now() - (SELECT created_at FROM pyramid_outbox ORDER BY mark LIMIT 1)) > {seconds}"
+        return wait_until(lambda: self.source.value(has_older) != "t", DRAIN_TIMEOUT, "the outbox's rows were not deleted")
+
+    def catch_up(self):
+        return super().catch_up() + self.wait_for_deletion(ROW_SECONDS_MAX)
+
+    def clean_up(self):
+        self.wait_for_deletion(0)
+        super().clean_up()
+
+
+class Debezium(TwoDatabases, Kafka):
+    """One worker of Kafka Connect routes the rows of an outbox table to a topic. Each column has its own connector."""
+
+    warm_up_seconds = {"debezium-tuned": 200, "debezium-synced": 30, "debezium-default": 20}
+    source_settings = ("wal_level=logical",)
+    # The defaults of Debezium's own outbox table have more columns, a UUID and `jsonb`, which all cost more.
+    TABLES = """CREATE TABLE outbox (id bigint PRIMARY KEY, aggregatetype text NOT NULL, aggregateid text NOT NULL, payload text);
+                CREATE PUBLICATION dbz_publication FOR ALL TABLES;
+                CREATE PUBLICATION outbox_inserts FOR TABLE outbox WITH (publish = 'insert')"""
+    TUNING = {
+        "publication.name": "outbox_inserts",
+        "poll.interval.ms": 5,
+        "max.batch.size": 8192,
+        "max.queue.size": 32768,
+        "producer.override.linger.ms": 0,
+        "producer.override.batch.size": 512 << 10,
+        "producer.override.compression.type": "lz4",
+    }
+
+    def client_settings(self, load):
+        return [{}]
+
+    def prepare(self):
+        super().prepare()
+        self.source.query(self.TABLES)
+        self.target.query("CREATE TABLE offsets (next bigint NOT NULL); INSERT INTO offsets VALUES (0)")
+        directory = self.directory / "connect"
+        (directory / "plugins").mkdir(parents=True)
+        (directory / "plugins/debezium").symlink_to(self.tools.debezium)
+        self.rest_url = f"http://127.0.0.1:{free_port()}"
+        tls = {"security.protocol": "SSL", "ssl.truststore.type": "PEM", "ssl.truststore.location": self.certificate}
+        settings = {
+            "bootstrap.servers": ",".join(self.addresses),
+            "listeners": self.rest_url,
+            "plugin.path": directory / "plugins",
+            "plugin.discovery": "service_load",
+            "offset.storage.file.filename": directory / "offsets",
+            "key.converter": "org.apache.kafka.connect.storage.StringConverter",
+            "value.converter": "org.apache.kafka.connect.storage.StringConverter",
+        } | {prefix + name: value for prefix in ("", "producer.", "admin.") for name, value in tls.items()}
+        (directory / "worker.properties").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+        libraries = ":".join([f"{self.tools.kafka_tools}/*", *glob(f"{self.tools.kafka}/slf4j-simple-*")])
+        # The start script of Kafka Connect sets this heap.
+        command = ["java", "-Xms256M", "-Xmx2G", *JVM_OPTIONS, "-cp", libraries,
+                   "org.apache.kafka.connect.cli.ConnectStandalone", "worker.properties"]
+        self.worker = Program(command, "Kafka Connect started", directory)
+        self.cleanup.callback(self.worker.stop, signal.SIGKILL)
+        self.worker.start()
+
+    def processes(self):
+        return super().processes() | {"connect": self.worker.process.pid}
+
+    def call_worker(self, method, path, body=None):
+        request = urllib.request.Request(self.rest_url + path, body and json.dumps(body).encode(),
+                                         {"Content-Type": "application/json"}, method=method)
+        urllib.request.urlopen(request, timeout=START_TIMEOUT).close()
+
+    @contextmanager
+    def endpoints(self, mode, streams):
+        name = f"outbox_{time.monotonic_ns()}"
+        connector = {
+            "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
+            "plugin.name": "pgoutput",
+            "database.hostname": "127.0.0.1",
+            "database.port": self.source.port,
+            "database.user": "postgres",
+            "database.dbname": "postgres",
+            "slot.name": name,
+            "topic.prefix": name,
+            "table.include.list": "public.outbox",
+            "tombstones.on.delete": "false",
+            "transforms": "outbox",
+            "transforms.outbox.type": "io.debezium.transforms.outbox.EventRouter",
+        }
+        self.call_worker("PUT", f"/connectors/{name}/config", connector | ({} if mode == "debezium-default" else self.TUNING))
+
+        def is_streaming():
+            return self.source.value("EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')") == "t"
+
+        try:
+            wait_until(is_streaming, START_TIMEOUT, "Debezium did not start")
+            yield self.source.url, self.target.url, *self.addresses
+        finally:
+            self.call_worker("DELETE", f"/connectors/{name}")
+            wait_until(lambda: self.source.value("EXISTS (SELECT FROM pg_replication_slots WHERE active)") == "f",
+                       START_TIMEOUT, "Debezium did not stop")
+            self.source.query("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+
+
+def fixed_rate(rate, share=1):
+    """Returns a workload that also reports what a transaction costs the source database."""
+    def run(client):
+        system = client.system
+        client.lead_in({"rate": rate}, None)
+        system.clean_up()
+        system.source.query("CHECKPOINT")
+        before = system.source_usage()
+        figures = client.run({"rate": rate}, share)
+        system.clean_up()
+        transactions = rate * client.seconds * share
+        figures |= {name: (value - before[name]) / transactions for name, value in system.source_usage().items()}
+        system.check()
+        return figures | {TRANSACTION: figures["p50"], CPU_BETWEEN: figures[SERVER_CPU], MEMORY_BETWEEN: figures[MEMORY]}
+    return run
+
+
+def highest_transaction_rate(client):
+    figures = highest_rate(client, RATES, LATE_MS + POLL_MS)
+    client.system.check()
+    return figures | {MEMORY_BETWEEN: figures[MEMORY]}
