@@ -9,6 +9,7 @@ import signal
 import subprocess
 import time
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 
 from systems import (START_TIMEOUT, SYNC_DELAY_US, Cluster, Program, Pyramid, System, free_port, processor_seconds,
                      writer_metrics)
@@ -33,10 +34,8 @@ SATURATING = {"producers": 4_000}
 # The loads of one round of the warm-up, with their shares of it. Pyramid does not compress 7 records, so they fill its WAL.
 WARM_UP = ((BATCHES, 0.15), ({"producers": 32, "records": 7}, 0.35), (MANY_PRODUCERS, 0.2), (BUSY, 0.1), (ONE_PRODUCER, 0.2))
 
-# The search for the highest rate bisects this range, to within 9%.
-RATES, PROBES = (1_000, 200_000), 6
-# A whole load must then confirm one of these shares of the rate that was found.
-CONFIRMED_SHARES = (0.9, 0.75, 0.6, 0.45, 0.25)
+# The search for the highest rate bisects its range this often.
+PROBES = 6
 # A load has a backlog if the median record of its last quarter is this late, or if any work is this far behind.
 LATE_MS, BACKLOG_SECONDS = 250, 1
 # Pyramid keeps up while at most this many chunks wait, and the archive is at most this old. Its interval is 2 s.
@@ -144,27 +143,38 @@ def steady(load, figure, share=1):
     return lambda client: client.run(load | client.lead_in(load, figure), share)
 
 
-def highest_rate(client, rates=RATES, late_ms=LATE_MS, setting=None):
-    """Searches between two rates, with the client's best setting unless one is given."""
+@dataclass(frozen=True)
+class RateSearch:
+    """Short probes bisect `rates`. A longer load must then confirm one of `factors` times the rate that was found."""
+
+    rates: tuple = (1_000, 200_000)
+    factors: tuple = (0.9, 0.75, 0.6, 0.45, 0.25)
+    # The duration of the confirming load, as a share of the usual duration.
+    share: float = 1
+
+
+def highest_rate(client, search=RateSearch(), setting=None):
+    """Uses the client's best setting unless one is given."""
+    poll_seconds = client.system.poll_seconds
     if setting is None:
         # The probes are lead-in enough for a client without a choice.
         setting = client.lead_in(SATURATING, RATE) if len(client.system.client_settings(SATURATING)) > 1 else {}
 
     def sustain(rate, share):
         with suppress(Overload):
-            figures = client.run(setting | {"rate": round(rate), "backlog_seconds_max": BACKLOG_SECONDS}, share)
-            if figures[LAST_QUARTER] < late_ms and figures[CATCH_UP] < BACKLOG_SECONDS:
+            figures = client.run(setting | {"rate": round(rate), "backlog_seconds_max": BACKLOG_SECONDS + poll_seconds}, share)
+            if figures[LAST_QUARTER] < LATE_MS + poll_seconds * 1e3 and figures[CATCH_UP] < BACKLOG_SECONDS:
                 return figures | {RATE: round(rate)}
         return None
 
-    low, high = rates
+    low, high = search.rates
     for _ in range(PROBES):
         middle = math.sqrt(low * high)
         low, high = (middle, high) if sustain(middle, PROBE_SHARE) else (low, middle)
-    for share in CONFIRMED_SHARES:
-        if figures := sustain(round(low * share, -1), 1):
+    for factor in search.factors:
+        if figures := sustain(round(low * factor, -1), search.share):
             return figures
-    raise Overload(f"even {low * share:.0f} records per second caused a backlog")
+    raise Overload(f"even {low * factor:.0f} records per second caused a backlog")
 
 
 def wait_until(condition, timeout, failure):
@@ -188,6 +198,8 @@ class Contestant(System):
     warm_up_seconds_min = 0
     warm_up_loads = WARM_UP
     warmed_seconds = 0
+    # A record may wait this long for the system's polls before the wait counts as a backlog.
+    poll_seconds = 0
 
     def client_settings(self, load):
         """Returns the alternatives that are tried for a load, as further fields of it."""

@@ -10,16 +10,16 @@ import urllib.request
 from contextlib import contextmanager
 from glob import glob
 
-from comparison import (ARCHIVE_SECONDS_MAX, DRAIN_TIMEOUT, LATE_MS, MANY_PRODUCERS, MEMORY, ONE_PRODUCER, SERVER_CPU,
-                        Contestant, PyramidWithPushers, highest_rate, wait_until)
+from comparison import (ARCHIVE_SECONDS_MAX, DRAIN_TIMEOUT, MANY_PRODUCERS, MEMORY, ONE_PRODUCER, SERVER_CPU, Contestant,
+                        PyramidWithPushers, RateSearch, highest_rate, wait_until)
 from peers import JVM_OPTIONS, Kafka
 from postgresql import postgresql
 from systems import START_TIMEOUT, Program, free_port
 
-# The search for the highest rate bisects this range, to within 6%.
-RATES = (500, 20_000)
-# By default, Debezium waits this long between two polls, which is no backlog. All columns get this allowance.
-POLL_MS = 500
+# The pusher deletes each row some seconds after sending it, so only a long load pays for most of its deletions.
+SEARCH = RateSearch(rates=(500, 20_000), factors=(0.93, 0.85, 0.77, 0.7, 0.6, 0.45, 0.25), share=2)
+# This is Debezium's default for `poll.interval.ms`. A record can wait for it twice: in the WAL, and in Debezium's queue.
+DEFAULT_POLL_SECONDS = 0.5
 # The pusher deletes rows every 2 s, once their records are archived. Older rows count as a backlog.
 ROW_SECONDS_MAX = ARCHIVE_SECONDS_MAX + 2 * 2
 
@@ -37,6 +37,8 @@ class TwoDatabases(Contestant):
 
     warm_up_loads = ((MANY_PRODUCERS, 0.6), ({"rate": 1_000}, 0.2), (ONE_PRODUCER, 0.2))
     source_settings = ()
+    # Whether the system deletes a row after the row's transaction.
+    deletes_later = False
 
     def prepare(self):
         super().prepare()
@@ -47,7 +49,12 @@ class TwoDatabases(Contestant):
 
     def clean_up(self):
         """Does the work that the source has deferred, so that each load is charged for its own."""
-        self.source.query("VACUUM")
+        self.source.query("VACUUM; CHECKPOINT")
+
+    @contextmanager
+    def keeping_rows(self):
+        """Puts a checkpoint between the insert and the deletion of each row, if the system normally has one there."""
+        yield
 
     def source_usage(self):
         """Returns the CPU microseconds and the bytes of WAL since the start."""
@@ -69,6 +76,7 @@ class PyramidOutbox(TwoDatabases, PyramidWithPushers):
     subscription_flags = ("--mode=Exclusive",)
     # These loads do not fill the WAL, so it keeps growing.
     warm_up_round = Contestant.warm_up_round
+    deletes_later, is_keeping_rows = True, False
 
     def prepare(self):
         super().prepare()
@@ -89,7 +97,18 @@ class PyramidOutbox(TwoDatabases, PyramidWithPushers):
         return wait_until(lambda: self.source.value(has_older) != "t", DRAIN_TIMEOUT, "the outbox's rows were not deleted")
 
     def catch_up(self):
-        return super().catch_up() + self.wait_for_deletion(ROW_SECONDS_MAX)
+        return super().catch_up() + (0 if self.is_keeping_rows else self.wait_for_deletion(ROW_SECONDS_MAX))
+
+    @contextmanager
+    def keeping_rows(self):
+        """After a checkpoint, a deletion writes each page of the rows to the WAL again."""
+        self.source.query("UPDATE pyramid_outbox_settings SET retention = DEFAULT")
+        self.is_keeping_rows = True
+        try:
+            yield
+        finally:
+            self.is_keeping_rows = False
+            self.source.query("CHECKPOINT; UPDATE pyramid_outbox_settings SET retention = '0'")
 
     def clean_up(self):
         self.wait_for_deletion(0)
@@ -170,7 +189,8 @@ class Debezium(TwoDatabases, Kafka):
             "transforms": "outbox",
             "transforms.outbox.type": "io.debezium.transforms.outbox.EventRouter",
         }
-        self.call_worker("PUT", f"/connectors/{name}/config", connector | ({} if mode == "debezium-default" else self.TUNING))
+        tuning, self.poll_seconds = ({}, 2 * DEFAULT_POLL_SECONDS) if mode == "debezium-default" else (self.TUNING, 0)
+        self.call_worker("PUT", f"/connectors/{name}/config", connector | tuning)
 
         def is_streaming():
             return self.source.value("EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')") == "t"
@@ -191,18 +211,21 @@ def fixed_rate(rate, share=1):
         system = client.system
         client.lead_in({"rate": rate}, None)
         system.clean_up()
-        system.source.query("CHECKPOINT")
         before = system.source_usage()
-        figures = client.run({"rate": rate}, share)
+        with system.keeping_rows():
+            figures = client.run({"rate": rate}, share)
         system.clean_up()
         transactions = rate * client.seconds * share
-        figures |= {name: (value - before[name]) / transactions for name, value in system.source_usage().items()}
+        costs = {name: (value - before[name]) / transactions for name, value in system.source_usage().items()}
+        if system.deletes_later:
+            # Deletions can delay new records, so the other figures are from a load during which rows are deleted.
+            figures = client.run({"rate": rate}, share)
         system.check()
-        return figures | {TRANSACTION: figures["p50"], CPU_BETWEEN: figures[SERVER_CPU], MEMORY_BETWEEN: figures[MEMORY]}
+        return figures | costs | {TRANSACTION: figures["p50"], CPU_BETWEEN: figures[SERVER_CPU], MEMORY_BETWEEN: figures[MEMORY]}
     return run
 
 
 def highest_transaction_rate(client):
-    figures = highest_rate(client, RATES, LATE_MS + POLL_MS)
+    figures = highest_rate(client, SEARCH)
     client.system.check()
     return figures | {MEMORY_BETWEEN: figures[MEMORY]}

@@ -121,15 +121,15 @@ class Recorder:
             with self.attempt(pending, [column]), system.connect(mode, streams, self.arguments.seconds) as client:
                 is_connected = True
                 if needs_warm_up:
-                    needs_warm_up = False
                     self.warm_ups[column].append(client.warm_up(mode))
+                    needs_warm_up = False
                     self.results["warm_up"][column] = self.warm_ups[column]
                     self.log(f"warm-up ({column}): {self.warm_ups[column][-1]}")
                 while pending and client.is_usable:
                     row = pending.pop(0)
                     with self.attempt([row], [column]):
                         self.run(row, column, client)
-            if not is_connected:
+            if not is_connected or needs_warm_up:
                 return
 
 

@@ -1,6 +1,7 @@
 """The rows of the benchmark: their workloads and their figures."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from dataclasses import dataclass
 from statistics import linear_regression, median
 
 import replay
+from cgroup import MemoryCgroup
 from comparison import (ATOMIC_RECORDS, BATCH_SIZE, BATCHES, BUSY, COMMITTED, COMPILING, DELIVERED, LINGER, MANY_PRODUCERS,
                         MEMORY, ONE_PRODUCER, QUIET, RATE, SATURATING, SECONDS as LOAD_SECONDS, SERVER_CPU, SYNCS, TOTAL_CPU,
                         PyramidWithPushers, highest_rate, steady)
@@ -224,10 +226,28 @@ def archived_reads(tools):
     return figures
 
 
+class LargePusher(PyramidWithPushers):
+    """With its default memory, the producer's pusher would admit only about 1,000 appends at a time."""
+
+    memory_bytes = 1 << 30
+
+    def prepare(self):
+        super().prepare()
+        self.cgroup = self.cleanup.enter_context(MemoryCgroup(f"pyramid-{os.getpid()}-pusher", self.memory_bytes))
+
+    def container(self, name, *command):
+        return super().container(name, *(self.cgroup.command(*command) if name == "producer-pusher" else command))
+
+    def check_memory(self):
+        if str(self.memory_bytes) not in (self.directory / "producer-pusher/log").read_text():
+            raise RuntimeError("the producer's pusher has not seen its memory limit")
+
+
 def appends_in_flight(system):
     """Repeats the row `highest` with more calls, and shows whether the cores have time left when the client saturates them."""
     figures = {}
     with system.connect("grpc", 1, LOAD_SECONDS) as client:
+        system.check_memory()
         client.warm_up("grpc")
         for in_flight, calls in CALLS.items():
             figures[HIGHEST.format(in_flight)] = highest_rate(client, setting={"calls": calls})[RATE]
@@ -242,7 +262,8 @@ ACKNOWLEDGED_UNITS, DELIVERED_UNITS = {"p50": "ms", "p99": "ms"}, dict.fromkeys(
 COMMON_UNITS = {SERVER_CPU: "µs", TOTAL_CPU: "µs", MEMORY: "MiB", COMPILING: "cores", LINGER: "ms", ATOMIC_RECORDS: ""}
 RATE_UNITS = {RATE: "/s"} | ACKNOWLEDGED_UNITS | COMMON_UNITS
 COMMITTED_UNITS = dict.fromkeys(COMMITTED.values(), "ms")
-TRANSACTION_UNITS = COMMITTED_UNITS | {TRANSACTION: "ms", SOURCE_CPU: "µs", SOURCE_WAL: "bytes", CPU_BETWEEN: "µs", MEMORY_BETWEEN: "MiB"}
+TRANSACTION_UNITS = COMMITTED_UNITS | {TRANSACTION: "ms", SOURCE_CPU: "µs", SOURCE_WAL: "bytes", CPU_BETWEEN: "µs", MEMORY_BETWEEN: "MiB",
+                                       COMPILING: "cores"}
 DATABASES = [
     Row("databases-200", "200 transactions per second", fixed_rate(200, share=2), TRANSACTION_UNITS, combine=median),
     Row("databases-1000", "1,000 transactions per second", fixed_rate(1_000), TRANSACTION_UNITS, combine=median),
@@ -269,7 +290,7 @@ GROUPS = {
     "databases": DATABASES,
     "comparison": COMPARISON,
     "window": [
-        Row("in-flight", "Single records over gRPC", on(PyramidWithPushers, appends_in_flight),
+        Row("in-flight", "Single records over gRPC", on(LargePusher, appends_in_flight),
             {name.format(it): unit for it in CALLS for name, unit in ((HIGHEST, "/s"), (SATURATED, "/s"), (IDLE, "%"))},
             has_baseline=False),
     ],

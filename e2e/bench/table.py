@@ -31,10 +31,11 @@ PUBLISHED = [it for it in COLUMNS if not it.startswith(BASELINE)]
 SUMMARY = [("one", "p50"), ("fixed-200", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p99"]),
            ("producers", RATE), ("producers", SERVER_CPU), ("highest", RATE), ("batches", RATE), ("batches", SERVER_CPU),
            ("batches", MEMORY)]
-# The chart has these figures, for the systems that sync.
+# The chart has these figures.
 CHARTED = [("databases-200", COMMITTED["p50"]), ("databases-highest", RATE), ("one", "p50"), ("fixed-3000", DELIVERED["p50"]),
            ("producers", RATE), ("batches", RATE)]
-CHARTED_COLUMNS = {"outbox-grpc": "Pyramid, gRPC", "outbox-http": "Pyramid, HTTP", "debezium-synced": "Debezium, synced"}
+CHARTED_COLUMNS = {"outbox-grpc": "Pyramid, gRPC", "outbox-http": "Pyramid, HTTP", "debezium-synced": "Debezium, synced",
+                   "debezium-tuned": "Debezium, no sync"}
 CHARTED_COLUMNS |= {it: COLUMNS[it] for it in ("grpc", "http", "kafka-synced", "nats-synced")}
 
 
@@ -87,7 +88,7 @@ def machine(results):
             "or twice as long at 200 records per second. "
             f"The disk writes {found['disk_megabytes_per_second']:,} MB/s, and syncs in {found['sync_ms']:.2f} ms, or in "
             f"{found['delayed_sync_ms']:.2f} ms with the delay of the comparison. "
-            f"The steal time, which other virtual machines took, was {median(steal):.1%} of the CPU time in the median load, "
+            f"The steal time, which other virtual machines took, was {median(steal):.1%} of the CPU time in the median row, "
             f"and {max(steal):.1%} at most.")
 
 
@@ -109,8 +110,10 @@ def files(results):
     """Returns the published files by path."""
     parts = {group: table(results, rows, PUBLISHED) for group, rows in GROUPS.items()}
     parts |= {"summary": summary(results), "machine": machine(results), "warm-up": warm_up(results)}
-    page = re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts[it[2]]}\n\n{it[3]}",
+    page = re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts.pop(it[2])}\n\n{it[3]}",
                   PAGE.read_text(encoding="utf-8"))
+    if parts:
+        sys.exit(f"{PAGE} has no place for {' and '.join(parts)}; add `<!-- bench: NAME -->` and `<!-- end -->`")
     return {PAGE: page, CHART: chart(results), RESULTS: json.dumps(results, indent=1, ensure_ascii=False) + "\n"}
 
 
