@@ -281,8 +281,11 @@ class PyramidWithPushers(Contestant, Pyramid):
             raise RuntimeError(f"pyramid {' '.join(arguments[:3])}: {done.stderr}")
         return done.stdout
 
-    def prepare(self):
+    def bootstrap(self):
         self.cli("replica", "bootstrap", "--raft", ",".join(self.ports["raft-listen"]))
+
+    def prepare(self):
+        self.bootstrap()
         self.grants = (f"--append={self.identity}", f"--read={self.identity}")
         # A pusher outside Kubernetes needs a subscription, so that of the producer gets one without records.
         for name, stream in (("producer", "empty"), ("consumer", "bench-0")):

@@ -11,6 +11,8 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
+from contextlib import suppress
 from pathlib import Path
 
 from comparison import PyramidWithPushers, wait_until
@@ -24,10 +26,13 @@ TOLERANCE = 0.05
 ROUNDS = 3
 # A load ends after its appends, and only a stuck one reaches this time.
 LOAD_SECONDS_MAX = 600
+# Programs that together use less than this many cores are idle.
+IDLE_CORES_MAX = 0.1
 # One append is in flight at a time, so the timing does not decide which appends share a log entry.
 WORKLOADS = {
     "one record over gRPC": ("grpc", {"appends": 300}),
-    "100 records over gRPC": ("grpc", {"appends": 80, "records": 100}),
+    # These appends fill a chunk in each round.
+    "100 records over gRPC": ("grpc", {"appends": 84, "records": 100}),
     "one record over HTTP": ("http", {"appends": 300}),
 }
 
@@ -36,13 +41,32 @@ class CountedPyramid(PyramidWithPushers):
     """The setup of the comparison with each program under Callgrind, and with syncs that are not delayed."""
 
     sync_delay_us = 0
+    # Heartbeats and archive objects follow the clock, so they would make the counts depend on the machine's speed.
+    # Under Callgrind, a replica would also miss the default election timeout.
+    options = (*PyramidWithPushers.options, "--election-timeout=20s", "--archive-interval=10m")
 
     def container(self, name, *command):
         return super().container(name, "valgrind", "--tool=callgrind", "--quiet", "--callgrind-out-file=counts.%p",
                                  f"--vgdb-prefix={self.directory}/vgdb", *command)
 
+    def bootstrap(self):
+        """A replica's first TLS handshake can outlast the command, because Callgrind translates its code first."""
+        def has_bootstrapped():
+            with suppress(RuntimeError):
+                PyramidWithPushers.bootstrap(self)
+                return True
+        wait_until(has_bootstrapped, START_TIMEOUT, "the replicas did not form a group")
+
+    def catch_up(self):
+        """Waits until the replicas are idle. A request for their metrics would add to the counts."""
+        def is_idle():
+            before = self.processor_seconds()
+            time.sleep(1)
+            return self.processor_seconds() - before < IDLE_CORES_MAX
+        return wait_until(is_idle, LOAD_SECONDS_MAX, "the replicas did not become idle")
+
     def take_counts(self):
-        """Returns the instructions of each role since the last call."""
+        """Returns the instructions of the replicas and the two pushers since the last call."""
         def take(program):
             pid = program.process.pid
             subprocess.run(["vgdb", f"--vgdb-prefix={self.directory}/vgdb", f"--pid={pid}", "dump"], check=True, capture_output=True)
@@ -51,20 +75,20 @@ class CountedPyramid(PyramidWithPushers):
             file.unlink()
             return count
 
-        replicas = sorted(zip((it["leader"] for it in self.replica_metrics()), map(take, self.server.programs)))
-        producer, consumer = map(take, self.pushers)
-        return {"leader": replicas[-1][1], "follower": min(count for _, count in replicas[:-1]),
-                "producer's pusher": producer, "consumer's pusher": consumer}
+        return list(map(take, (*self.server.programs, *self.pushers)))
 
 
 def count_per_append(system, client, load):
-    """Includes the archive of the appends, and the chunks that they fill."""
+    """Includes the chunks that the appends fill, but not the archive."""
     def run():
         system.take_counts()
         client.run({"producers": 1} | load)
-        wait_until(lambda: not any(it["recovery_point_age_seconds"] for it in system.replica_metrics() if it["leader"]),
-                   START_TIMEOUT, "the archive did not catch up")
-        return system.take_counts()
+        *replicas, producer, consumer = system.take_counts()
+        metrics = system.replica_metrics()
+        if any(it["sealed_chunks"] for it in metrics if it["leader"]):
+            raise RuntimeError("the leader was idle before it had shipped its chunks")
+        (_, follower), _, (_, leader) = sorted(zip((it["leader"] for it in metrics), replicas))
+        return {"leader": leader, "follower": follower, "producer's pusher": producer, "consumer's pusher": consumer}
 
     _, *rounds = (run() for _ in range(1 + ROUNDS))
     return {role: round(min(it[role] for it in rounds) / load["appends"]) for role in rounds[0]}
