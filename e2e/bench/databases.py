@@ -10,9 +10,9 @@ import urllib.request
 from contextlib import contextmanager
 from glob import glob
 
-from comparison import (ARCHIVE_SECONDS_MAX, DRAIN_TIMEOUT, MANY_PRODUCERS, MEMORY, ONE_PRODUCER, SERVER_CPU, Contestant,
+from comparison import (ARCHIVE_SECONDS_MAX, COMPILING, DRAIN_TIMEOUT, MANY_PRODUCERS, MEMORY, SERVER_CPU, Contestant,
                         PyramidWithPushers, RateSearch, highest_rate, wait_until)
-from peers import JVM_OPTIONS, Kafka
+from peers import COMPILING_CORES_MAX, JVM_OPTIONS, Kafka
 from postgresql import postgresql
 from systems import START_TIMEOUT, Program, free_port
 
@@ -20,6 +20,8 @@ from systems import START_TIMEOUT, Program, free_port
 SEARCH = RateSearch(rates=(500, 20_000), factors=(0.93, 0.85, 0.77, 0.7, 0.6, 0.45, 0.25), share=2)
 # This is Debezium's default for `poll.interval.ms`. A record can wait for it twice: in the WAL, and in Debezium's queue.
 DEFAULT_POLL_SECONDS = 0.5
+# A lead-in is repeated at most this often while the JVMs are compiling. Each one lasts this share of a load.
+LEAD_INS_MAX, LEAD_IN_SHARE = 20, 0.2
 # The pusher deletes rows every 2 s, once their records are archived. Older rows count as a backlog.
 ROW_SECONDS_MAX = ARCHIVE_SECONDS_MAX + 2 * 2
 
@@ -35,7 +37,8 @@ SOURCE_TABLES = f"""CREATE TABLE customers {TOTALS};
 class TwoDatabases(Contestant):
     """Adds a source and a target server to a system. Both have delayed syncs."""
 
-    warm_up_loads = ((MANY_PRODUCERS, 0.6), ({"rate": 1_000}, 0.2), (ONE_PRODUCER, 0.2))
+    # While 64 transactions saturate the cores, the JIT compilers get so little CPU time that the JVMs would seem warm.
+    warm_up_loads = ((MANY_PRODUCERS, 0.3), ({"rate": 1_000}, 0.4), ({"rate": 200}, 0.3))
     source_settings = ()
     # Whether the system deletes a row after the row's transaction.
     deletes_later = False
@@ -209,7 +212,9 @@ def fixed_rate(rate, share=1):
     """Returns a workload that also reports what a transaction costs the source database."""
     def run(client):
         system = client.system
-        client.lead_in({"rate": rate}, None)
+        for _ in range(LEAD_INS_MAX):
+            if client.run({"rate": rate}, LEAD_IN_SHARE).get(COMPILING, 0) < COMPILING_CORES_MAX:
+                break
         system.clean_up()
         before = system.source_usage()
         with system.keeping_rows():
