@@ -17,7 +17,7 @@ from postgresql import postgresql
 from systems import START_TIMEOUT, Program, free_port
 
 # The pusher deletes each row some seconds after sending it, so only a long load pays for most of its deletions.
-SEARCH = RateSearch(rates=(500, 20_000), factors=(0.93, 0.85, 0.77, 0.7, 0.6, 0.45, 0.25), share=2)
+SEARCH = RateSearch(rates=(500, 20_000), factors=(0.93, 0.85, 0.77, 0.7, 0.6, 0.45, 0.25), share=3)
 # This is Debezium's default for `poll.interval.ms`. A record can wait for it twice: in the WAL, and in Debezium's queue.
 DEFAULT_POLL_SECONDS = 0.5
 # A lead-in is repeated at most this often while the JVMs are compiling. Each one lasts this share of a load.
