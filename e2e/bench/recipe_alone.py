@@ -12,30 +12,25 @@ import runpy
 import statistics
 import sys
 import timeit
-from types import SimpleNamespace
 from unittest import mock
 
 # The largest push over HTTP.
 PUSH_RECORDS = 4096
-REQUEST = SimpleNamespace(headers={})
 
 
-def pushes_of(records):
-    base = None
-    for first in range(0, len(records), PUSH_RECORDS):
-        part = records[first:first + PUSH_RECORDS]
-        end = part[-1]["next"]
-        yield {"cursor": "alone", "base": base, "next": end, "positions": {"alone": end}, "timeout_ms": 30_000,
-               "records": part}
-        base = end
+def pushes_of(recipe, records):
+    """Yields the arguments of the handler for each push: the body and the ticket."""
+    with recipe["pool"].connection() as db:
+        for first in range(0, len(records), PUSH_RECORDS):
+            yield {"records": records[first:first + PUSH_RECORDS]}, db.execute("SELECT pyramid_test_ticket()").fetchone()[0]
 
 
 def statements_of(recipe, push):
     """Returns the calls of `execute` that the handler makes for a push, without running them."""
     with mock.patch.object(recipe["pool"], "connection") as connection:
         execute = connection.return_value.__enter__.return_value.execute
-        execute.return_value.fetchone.return_value = (True, push["base"])
-        recipe["handle"](push, REQUEST)
+        execute.return_value.fetchone.return_value = (True,)
+        recipe["handle"](*push)
     return execute.call_args_list
 
 
@@ -43,12 +38,12 @@ def main(path, url, part):
     os.environ["DATABASE_URL"] = url
     with mock.patch("uvicorn.run"):
         recipe = runpy.run_path(path)
-    pushes = list(pushes_of(list(map(json.loads, sys.stdin))))
+    pushes = list(pushes_of(recipe, list(map(json.loads, sys.stdin))))
     transactions = [statements_of(recipe, push) for push in pushes] if part == "statements" else []
 
     def handler():
         for push in pushes:
-            recipe["handle"](push, REQUEST)
+            recipe["handle"](*push)
 
     def statements():
         for calls in transactions:
