@@ -45,8 +45,9 @@ class Kafka(Peer):
     def client_settings(self, load):
         # OpenMessaging's driver lingers for 1 ms, and Kafka's own client for 5 ms.
         settings = [{"linger_ms": it} for it in (0, 1, 5)]
-        # The client splits a load that has more than 1 MB in flight, unless it may send larger batches.
-        if load.get("producers", 0) * load.get("records", 1) > 1_000:
+        # Large appends exceed the default batch of 1 MB together. For single records, a trial would choose the larger
+        # batches too, but the highest rate without a backlog is lower with them.
+        if load.get("records", 1) > 1:
             settings.append({"linger_ms": 5, "batch_megabytes": 4})
         return settings
 

@@ -280,7 +280,7 @@ COMPARISON = [
         combine=median),
     Row("producers", "64 producers of single records", steady(MANY_PRODUCERS, RATE), RATE_UNITS, combine=median),
     Row("highest", "Highest rate of single records without a backlog", highest_rate,
-        {RATE: "/s"} | DELIVERED_UNITS | COMMON_UNITS | {BATCH_SIZE: "MB"}, combine=median),
+        {RATE: "/s"} | DELIVERED_UNITS | COMMON_UNITS, combine=median),
     Row("batches", "16 producers of batches of 100", steady(BATCHES, RATE), RATE_UNITS | {BATCH_SIZE: "MB"}, combine=median),
     Row("streams", "64 producers on 1,000 streams, without a consumer (the worst layout for Kafka and NATS)",
         steady(MANY_PRODUCERS, RATE), RATE_UNITS, streams=1_000),
