@@ -46,7 +46,7 @@ class Kafka(Peer):
         # OpenMessaging's driver lingers for 1 ms, and Kafka's own client for 5 ms.
         settings = [{"linger_ms": it} for it in (0, 1, 5)]
         # Large appends exceed the default batch of 1 MB together. For single records, a trial would choose the larger
-        # batches too, but the highest rate without a backlog is lower with them.
+        # batches too, but the highest rate without a backlog was lower with them.
         if load.get("records", 1) > 1:
             settings.append({"linger_ms": 5, "batch_megabytes": 4})
         return settings

@@ -85,7 +85,7 @@ def machine(results):
              for run in cell.get(RUNS, [cell]) if column in PUBLISHED and "steal" in run]
     return (f"Commit {results['commit']} (build profile: {results['profile']}) was measured on {found['cores']} cores "
             f"({found['cpu']}), with PostgreSQL {found['postgresql']}. Each load of a comparison lasted {results['seconds']:g} s, "
-            "or twice as long at 200 records per second. "
+            "twice as long at 200 records per second, and three times as long for the highest rate between databases. "
             f"The disk writes {found['disk_megabytes_per_second']:,} MB/s, and syncs in {found['sync_ms']:.2f} ms, or in "
             f"{found['delayed_sync_ms']:.2f} ms with the delay of the comparison. "
             f"The steal time, which other virtual machines took, was {median(steal):.1%} of the CPU time in the median row, "
