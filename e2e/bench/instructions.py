@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Counts the instructions of a fixed number of appends under Valgrind, and compares them with instructions.json.
 
-Unlike CPU time, the counts hardly depend on the machine and its other work. They leave out the kernel.
+The counts leave out the kernel. Run this on an idle machine, because other work changes the counts of the replicas.
 """
 
 import argparse
