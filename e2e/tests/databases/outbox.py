@@ -256,6 +256,7 @@ class PooledTest(OutboxTest):
         self.follow_guide("COPY sent FROM STDIN")
         batches = self.db.query(from_guide("AS cursor, name, sent_at"))
         cursor, name, *_ = batches[0] if has_stream_gone_back else [it for it in batches if it[3]][-1]
+        name = self.db.value(from_guide("OLD_NAME").replace("OLD_NAME", name))
         self.follow_guide("cursor set orders CURSOR NAME", CURSOR=cursor, NAME=name)
         self.wait_sent()
 

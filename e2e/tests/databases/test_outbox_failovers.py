@@ -287,6 +287,33 @@ class Restores(PooledTest):
                     self.set_cursor()
                 self.assertEqual(self.values_from(end), ["new"])
 
+    def test_setting_the_cursor_lists_lost_transactions_and_outlasts_another_restore(self):
+        def restore_and_set_cursor(backup):
+            self.db.run_script(backup)
+            with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
+                self.follow_guide("customer-4711', 'UTF8')")
+                self.set_cursor()
+
+        self.send("first")
+        self.publish("secret", key="customer-4711")
+        self.publish("tea")
+        older_backup = self.db.dump()
+        self.send()
+        self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+        milk = self.publish("milk")
+        self.send()
+        newer_backup = self.db.dump()
+
+        restore_and_set_cursor(older_backup)
+        self.assertEqual(self.lost_marks(), milk)
+        rice = self.publish("rice")
+        self.send()
+        for backup, lost in [(older_backup, milk + rice), (newer_backup, rice)]:
+            restore_and_set_cursor(backup)
+            self.assertEqual(self.lost_marks(), lost)
+        self.send("salt")
+        self.assert_stream("first", "", "tea", "milk", "rice", "salt")
+
     def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
         def is_known_loss():
             with self.api.stream("GET", "/streams/orders/records") as response:
@@ -378,6 +405,18 @@ class Restores(PooledTest):
             with self.stopped("CURSOR_UNKNOWN", "the cursor is missing"):
                 self.set_cursor_from_last_record()
             self.assert_stream(*sent)
+
+    def test_removed_cursor_repeats_no_trimmed_record(self):
+        pusher = self.start_pusher()
+        self.publish("tea")
+        self.archive_batches()
+        pusher.kill()
+        self.pyramid("stream", "trim", "orders", "1", "--yes")
+        self.pyramid("stream", "cursor", "rm", "orders", self.cursor_name(), "--yes")
+        self.publish("milk")
+        with self.stopped("CURSOR_UNKNOWN", "may have trimmed them"):
+            self.set_cursor()
+        self.assert_stream("milk")
 
     def test_recovery_does_not_end_a_pause(self):
         self.send("tea")

@@ -71,8 +71,9 @@ pub(crate) enum Event {
     /// Another sender has moved the cursor, or the database has replaced the batch.
     Overtaken,
     Discarded,
+    /// The stream has records of the chain, or may have trimmed them.
     ChainFound,
-    /// The stream has no records of the chain that starts with this batch.
+    /// The stream has never had records of the chain that starts with this batch.
     ChainNotFound(String),
     /// The offsets of the stream's records.
     Offsets(Range<u64>),
@@ -329,15 +330,16 @@ impl TailSearch {
 }
 
 /// Ends each remedy that sets a missing cursor.
-const MISSING_CURSOR_GRANT: &str =
-    "; if the stream is in another namespace, one of its managers must set the cursor";
+const MISSING_CURSOR_GRANT: &str = "; if the stream is in another namespace, one of its managers \
+     or an appender of that namespace must set the cursor";
 
 fn cursor_removed() -> Problem {
     let message = format!(
         "cannot tell which rows were sent: the cursor is missing, but the stream has records of \
-         this outbox; find the last record whose header outbox-batch ends with the database_id of \
-         pyramid_outbox_settings, and set the cursor in the header's last word to its first \
-         word{MISSING_CURSOR_GRANT}"
+         this outbox, or may have trimmed them; find the last record whose header outbox-batch ends \
+         with the database_id of pyramid_outbox_settings, and set the cursor in the header's last \
+         word to its first word; without such a record, set the cursor as the guide \
+         describes{MISSING_CURSOR_GRANT}"
     );
     Problem::new(CURSOR_UNKNOWN, message)
 }

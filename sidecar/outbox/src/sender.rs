@@ -436,8 +436,9 @@ impl<'a> Sender<'a> {
         if info.has_lost_cursors {
             return Ok(Event::ChainNotFound(first));
         }
+        // The trimmed records may have been the chain's.
+        let mut is_found = info.first_offset > 0;
         scan.open(info.first_offset)?;
-        let mut is_found = false;
         while !is_found && let Some(batch) = scan.next().await? {
             is_found = is_same_chain(&batch.name, &first);
         }

@@ -422,7 +422,9 @@ impl Model {
                 Event::Discarded
             }
             Action::FindChain(_) if !self.stream.cursor().is_empty() => Event::Overtaken,
-            Action::FindChain(first) if self.stream.marks().is_empty() => {
+            Action::FindChain(first)
+                if self.stream.first_offset == 0 && self.stream.marks().is_empty() =>
+            {
                 Event::ChainNotFound(first)
             }
             Action::FindChain(_) => Event::ChainFound,
