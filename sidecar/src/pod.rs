@@ -319,7 +319,8 @@ impl UpstreamPool {
             // This is normal if the Pod is deployed together with its Stream or Subscription.
             tracing::info!(
                 "{what} is not in the bootstrap configuration yet; the kubelet adds it within \
-                 about a minute once `kubectl get pstr,psub` shows it as ready"
+                 about a minute once `kubectl get pstr,psub` shows it as ready, if it allows \
+                 this Pod's service account"
             );
         }
         for what in self.logged_missing.difference(&missing) {
