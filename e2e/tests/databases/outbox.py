@@ -232,15 +232,16 @@ class PooledTest(OutboxTest):
         return self.pooler.database(db.name).url if self.is_pooled else db.url
 
     def follow_guide(self, text, **replacements):
-        """Runs a command or a script of the guide."""
+        """Runs a command or a script of the guide. Returns what a command has printed."""
         code = from_guide(text)
         for placeholder, value in replacements.items():
             self.assertIn(placeholder, code)
             code = code.replace(placeholder, value)
-        if not code.lstrip().startswith("pyramid "):
+        if "pyramid " not in code:
             return self.db.run_script(code)
         result = self.run_command("bash", "-eo", "pipefail", "-c", code, env=self.db.environment())
         self.assertEqual(result.returncode, 0, result)
+        return result.stdout
 
     def pause(self, *pushers):
         self.follow_guide("cursor set orders outbox-paused")
@@ -253,9 +254,10 @@ class PooledTest(OutboxTest):
 
     def set_cursor(self, has_stream_gone_back=False):
         """Follows the guide for an outbox that has stopped."""
-        self.follow_guide("COPY sent FROM STDIN")
+        printed = self.follow_guide("COPY sent FROM STDIN").split()
         batches = self.db.query(from_guide("AS cursor, name, sent_at"))
-        cursor, name, *_ = batches[0] if has_stream_gone_back else [it for it in batches if it[3]][-1]
+        fallback = batches[0] if has_stream_gone_back else [it for it in batches if it[3]][-1]
+        cursor, name, *_ = next((it for it in batches if it[1] in printed), fallback)
         name = self.db.value(from_guide("OLD_NAME").replace("OLD_NAME", name))
         self.follow_guide("cursor set orders CURSOR NAME", CURSOR=cursor, NAME=name)
         self.wait_sent()

@@ -294,25 +294,31 @@ class Restores(PooledTest):
                 self.follow_guide("customer-4711', 'UTF8')")
                 self.set_cursor()
 
+        def send(value):
+            marks = self.publish(value)
+            self.send()
+            return marks
+
         self.send("first")
-        self.publish("secret", key="customer-4711")
-        self.publish("tea")
         older_backup = self.db.dump()
+        tea = send("tea")
+        self.publish("secret", key="customer-4711")
+        middle_backup = self.db.dump()
         self.send()
         self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
-        milk = self.publish("milk")
-        self.send()
+        milk = send("milk")
         newer_backup = self.db.dump()
 
         restore_and_set_cursor(older_backup)
-        self.assertEqual(self.lost_marks(), milk)
-        rice = self.publish("rice")
-        self.send()
-        for backup, lost in [(older_backup, milk + rice), (newer_backup, rice)]:
+        self.assertEqual(self.lost_marks(), tea + milk)
+        # A recovery of the Writer may still need this row.
+        self.assertEqual(self.rows(), ["first"])
+        rice = send("rice")
+        for backup, lost in [(middle_backup, milk + rice), (newer_backup, rice)]:
             restore_and_set_cursor(backup)
             self.assertEqual(self.lost_marks(), lost)
         self.send("salt")
-        self.assert_stream("first", "", "tea", "milk", "rice", "salt")
+        self.assert_stream("first", "tea", "", "milk", "rice", "salt")
 
     def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
         def is_known_loss():
