@@ -252,13 +252,12 @@ class PooledTest(OutboxTest):
     def resume(self):
         self.follow_guide("cursor rm orders outbox-paused")
 
-    def set_cursor(self, has_stream_gone_back=False):
+    def set_cursor(self, has_stream_gone_back=False, **replacements):
         """Follows the guide for an outbox that has stopped."""
-        printed = self.follow_guide("COPY sent FROM STDIN").split()
-        batches = self.db.query(from_guide("AS cursor, name, sent_at"))
+        printed = self.follow_guide("COPY sent FROM STDIN", **replacements).partition("last_batch_in_stream")[2].split()[1]
+        batches = self.db.query(from_guide("AS cursor, name, number"))
         fallback = batches[0] if has_stream_gone_back else [it for it in batches if it[3]][-1]
-        cursor, name, *_ = next((it for it in batches if it[1] in printed), fallback)
-        name = self.db.value(from_guide("OLD_NAME").replace("OLD_NAME", name))
+        cursor, name, *_ = next((it for it in batches if str(it[2]) == printed), fallback)
         self.follow_guide("cursor set orders CURSOR NAME", CURSOR=cursor, NAME=name)
         self.wait_sent()
 

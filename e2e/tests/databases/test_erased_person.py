@@ -107,6 +107,8 @@ class Erasure(PooledTest):
 
     def test_rows_of_a_search_are_deleted(self):
         self.db.query("""SELECT pyramid_publish('orders', value => 'secret', headers => '{"customer":"4711"}')""")
+        [waiting] = re.findall("SELECT count.*pyramid_outbox_unarchived.*", GUIDE)
+        self.assertEqual(self.db.value(waiting), 1)
         self.send("tea")
         self.pyramid("stream", "append", "orders", "plain", "--header=customer=4711")
         backup = self.db.dump()

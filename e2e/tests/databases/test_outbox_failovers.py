@@ -317,8 +317,13 @@ class Restores(PooledTest):
         for backup, lost in [(middle_backup, milk + rice), (newer_backup, rice)]:
             restore_and_set_cursor(backup)
             self.assertEqual(self.lost_marks(), lost)
+
+        # This backup has the new names, so its search must ignore the batches with the old names.
+        backup = self.db.dump()
         self.send("salt")
-        self.assert_stream("first", "tea", "", "milk", "rice", "salt")
+        self.db.run_script(backup)
+        self.send("oil")
+        self.assert_stream("first", "tea", "", "milk", "rice", "salt", "oil")
 
     def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
         def is_known_loss():
@@ -351,6 +356,24 @@ class Restores(PooledTest):
         with self.stopped("CURSOR_UNKNOWN"):
             moved_chunk.rename(chunk)
         self.assert_stream("tea", "milk", "rice", "salt", "oil")
+
+    def test_cursor_is_set_without_the_records_of_a_lost_chunk(self):
+        self.publish("tea")
+        backup = self.db.dump()
+        self.send()
+        chunk = self.ship_first_chunk()
+        self.recover_writer("--from-chunks")
+        self.set_cursor_from_last_record()
+        milk = self.publish("milk")
+        self.send()
+        self.archive()
+        chunk.unlink()
+
+        self.db.run_script(backup)
+        pusher = self.start_pusher()
+        self.until("the pusher stops", lambda: pusher.metrics().get("error") in ["CURSOR_UNKNOWN", "DAMAGED"])
+        self.set_cursor(**{"pyramid stream read orders --output json": "pyramid export orders --allow-loss"})
+        self.assertEqual((self.values_from(1), self.lost_marks()), (["milk", "tea"], milk))
 
     def test_it_stops_if_the_stream_lacks_expired_rows(self):
         objects = self.directory / ".pyramid/objects"
