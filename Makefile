@@ -32,7 +32,7 @@ include e2e/tools/release/release.mk
 	examples examples-all generate test test-slow test-sim test-smoke test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
-	bench-load bench bench-publish bench-instructions bench-kafka-port bench-failover bench-handover bench-history bench-soak bench-operator
+	valgrind bench-load bench bench-publish bench-instructions bench-kafka-port bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -323,6 +323,9 @@ BENCH = $(abspath $(TARGET))/bench
 # PEERS= leaves out Debezium, Kafka and NATS.
 PEERS := yes
 
+valgrind:
+	$(call require,valgrind,on Debian: apt-get install valgrind)
+
 bench-load:
 	$(require_go)
 	CGO_ENABLED=0 go test -C e2e/bench/load $(GO_FLAGS) .
@@ -340,8 +343,7 @@ bench-publish: bench ## run `make bench`, and write the results into the documen
 	e2e/bench/table.py $(TARGET)/performance.json
 
 bench-instructions: PROGRAMS := pyramid pyramid-writer pyramid-pusher
-bench-instructions: programs bench-load ## count the instructions of appends under Valgrind, and compare them with the baseline; UPDATE=1 replaces it
-	$(call require,valgrind,on Debian: apt-get install valgrind)
+bench-instructions: valgrind programs bench-load ## count the instructions of appends under Valgrind, and compare them with the baseline; UPDATE=1 replaces it
 	e2e/bench/instructions.py --programs $(DIST) --load $(BENCH)/pyramid-load $(if $(UPDATE),--update)
 
 bench-kafka-port: PROGRAMS := pyramid pyramid-writer pyramid-pusher

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Counts the instructions of a fixed number of appends under Valgrind, and compares them with instructions.json.
 
-The counts leave out the kernel. Run this on an idle machine, because other work changes the counts of the replicas.
+The counts leave out the kernel, and the work of each program's timers, which grows with the duration of the appends.
 """
 
 import argparse
@@ -14,26 +14,29 @@ import tempfile
 import time
 from contextlib import suppress
 from pathlib import Path
+from statistics import median
 
 from comparison import PyramidWithPushers, wait_until
-from systems import START_TIMEOUT, Tools
+from systems import START_TIMEOUT, Tools, writer_metrics
 from table import markdown
 
 BASELINE = Path(__file__).with_name("instructions.json")
 # A count fails if it differs from the baseline by more than this share.
 TOLERANCE = 0.05
-# Each workload runs this often after a warm-up. Timers and retries only add instructions, so the lowest count is used.
-ROUNDS = 3
+# Each workload runs this often after a warm-up. The median leaves out the rounds in which a rare timer has fired.
+ROUNDS = 5
+# The instructions per second of an idle program are the median of this many windows. Every frequent timer fires in each.
+IDLE_WINDOWS, IDLE_WINDOW_SECONDS = 3, 10
+# A round is repeated if the leader has changed in it, which a stalled machine can cause.
+ATTEMPTS_MAX = 3
 # A load ends after its appends, and only a stuck one reaches this time.
 LOAD_SECONDS_MAX = 600
-# Programs that together use less than this many cores are idle.
-IDLE_CORES_MAX = 0.1
-# One append is in flight at a time, so the timing does not decide which appends share a log entry.
+# The loads of each mode of `pyramid-load`. One append is in flight at a time, so the timing does not decide which
+# appends share a log entry.
 WORKLOADS = {
-    "one record over gRPC": ("grpc", {"appends": 300}),
-    # These appends fill a chunk in each round.
-    "100 records over gRPC": ("grpc", {"appends": 84, "records": 100}),
-    "one record over HTTP": ("http", {"appends": 300}),
+    "http": {"one record over HTTP": {"appends": 250}},
+    # The 84 appends fill one chunk in each round.
+    "grpc": {"one record over gRPC": {"appends": 250}, "100 records over gRPC": {"appends": 84, "records": 100}},
 }
 
 
@@ -58,48 +61,68 @@ class CountedPyramid(PyramidWithPushers):
         wait_until(has_bootstrapped, START_TIMEOUT, "the replicas did not form a group")
 
     def catch_up(self):
-        """Waits until the replicas are idle. A request for their metrics would add to the counts."""
-        def is_idle():
-            before = self.processor_seconds()
+        """Does not wait, because a request for metrics would add to the counts."""
+        return 0
+
+    def wait_for_chunks(self):
+        """Asks only the leader, and seldom. Beside the work for a chunk, these few requests hardly count."""
+        def has_shipped():
             time.sleep(1)
-            return self.processor_seconds() - before < IDLE_CORES_MAX
-        return wait_until(is_idle, LOAD_SECONDS_MAX, "the replicas did not become idle")
+            return not writer_metrics([self.leader_address])["sealed_chunks"]
+        wait_until(has_shipped, LOAD_SECONDS_MAX, "the leader did not ship its chunks")
 
     def take_counts(self):
-        """Returns the instructions of the replicas and the two pushers since the last call."""
+        """Returns the instructions of the replicas and the two pushers since the last call, each with the time."""
         def take(program):
             pid = program.process.pid
             subprocess.run(["vgdb", f"--vgdb-prefix={self.directory}/vgdb", f"--pid={pid}", "dump"], check=True, capture_output=True)
             [file] = program.directory.glob(f"counts.{pid}.*")
-            count = int(re.search(r"(?m)^totals: (\d+)", file.read_text())[1])
+            count, taken = int(re.search(r"(?m)^totals: (\d+)", file.read_text())[1]), file.stat().st_mtime
             file.unlink()
-            return count
+            return count, taken
 
         return list(map(take, (*self.server.programs, *self.pushers)))
+
+    def count(self, action):
+        """Calls `action`, and returns the instructions and the seconds of each role meanwhile."""
+        for _ in range(ATTEMPTS_MAX):
+            before = self.replica_metrics()
+            _, self.leader_address = max(zip((it["leader"] for it in before), self.ports["ops-listen"]))
+            starts = self.take_counts()
+            action()
+            *replicas, producer, consumer = ((count, end - start) for (_, start), (count, end) in zip(starts, self.take_counts()))
+            if any(old["leader_changes_total"] != new["leader_changes_total"] for old, new in zip(before, self.replica_metrics())):
+                continue
+            (_, follower), _, (_, leader) = sorted(zip((it["leader"] for it in before), replicas))
+            return {"leader": leader, "follower": follower, "producer's pusher": producer, "consumer's pusher": consumer}
+        raise RuntimeError(f"the leader has changed in {ATTEMPTS_MAX} attempts in a row; run this on a machine with less load")
 
 
 def count_per_append(system, client, load):
     """Includes the chunks that the appends fill, but not the archive."""
-    def run():
-        system.take_counts()
+    def append():
         client.run({"producers": 1} | load)
-        *replicas, producer, consumer = system.take_counts()
-        metrics = system.replica_metrics()
-        if any(it["sealed_chunks"] for it in metrics if it["leader"]):
-            raise RuntimeError("the leader was idle before it had shipped its chunks")
-        (_, follower), _, (_, leader) = sorted(zip((it["leader"] for it in metrics), replicas))
-        return {"leader": leader, "follower": follower, "producer's pusher": producer, "consumer's pusher": consumer}
+        if "records" in load:
+            system.wait_for_chunks()
 
-    _, *rounds = (run() for _ in range(1 + ROUNDS))
-    return {role: round(min(it[role] for it in rounds) / load["appends"]) for role in rounds[0]}
+    _, *rounds = (system.count(append) for _ in range(1 + ROUNDS))
+    windows = [system.count(lambda: time.sleep(IDLE_WINDOW_SECONDS)) for _ in range(IDLE_WINDOWS)]
+
+    def without_timers(role):
+        idle_rate = median(count / seconds for count, seconds in (it[role] for it in windows))
+        return median(count - idle_rate * seconds for count, seconds in (it[role] for it in rounds))
+
+    return {role: round(without_timers(role) / load["appends"]) for role in rounds[0]}
 
 
 def measure(tools):
     counts = {}
-    for name, (mode, load) in WORKLOADS.items():
-        print(f"counting: {name}", file=sys.stderr, flush=True)
-        with CountedPyramid(tools) as system, system.connect(mode, 1, LOAD_SECONDS_MAX) as client:
-            counts[name] = count_per_append(system, client, load)
+    with CountedPyramid(tools) as system:
+        for mode, loads in WORKLOADS.items():
+            with system.connect(mode, 1, LOAD_SECONDS_MAX) as client:
+                for name, load in loads.items():
+                    print(f"counting: {name}", file=sys.stderr, flush=True)
+                    counts[name] = count_per_append(system, client, load)
     return counts
 
 
