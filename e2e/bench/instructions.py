@@ -17,7 +17,7 @@ from pathlib import Path
 from statistics import median
 
 from comparison import PyramidWithPushers, wait_until
-from systems import START_TIMEOUT, Tools, writer_metrics
+from systems import Tools, writer_metrics
 from table import markdown
 
 BASELINE = Path(__file__).with_name("instructions.json")
@@ -29,8 +29,8 @@ ROUNDS = 5
 IDLE_WINDOWS, IDLE_WINDOW_SECONDS = 3, 10
 # A round is repeated if the leader has changed in it, which a stalled machine can cause.
 ATTEMPTS_MAX = 3
-# A load ends after its appends, and only a stuck one reaches this time.
-LOAD_SECONDS_MAX = 600
+# Only a stuck start, load or upload reaches this time.
+WAIT_SECONDS_MAX = 600
 # The loads of each mode of `pyramid-load`. One append is in flight at a time, so the timing does not decide which
 # appends share a log entry.
 WORKLOADS = {
@@ -53,12 +53,15 @@ class CountedPyramid(PyramidWithPushers):
                                  f"--vgdb-prefix={self.directory}/vgdb", *command)
 
     def bootstrap(self):
-        """A replica's first TLS handshake can outlast the command, because Callgrind translates its code first."""
+        """A replica's first TLS handshake can outlast the command, because Callgrind translates its code first.
+
+        If the first vote fails for that reason, the next one follows only after the long election timeout.
+        """
         def has_bootstrapped():
-            with suppress(RuntimeError):
+            with suppress(RuntimeError, subprocess.TimeoutExpired):
                 PyramidWithPushers.bootstrap(self)
                 return True
-        wait_until(has_bootstrapped, START_TIMEOUT, "the replicas did not form a group")
+        wait_until(has_bootstrapped, WAIT_SECONDS_MAX, "the replicas did not form a group")
 
     def catch_up(self):
         """Does not wait, because a request for metrics would add to the counts."""
@@ -69,7 +72,7 @@ class CountedPyramid(PyramidWithPushers):
         def has_shipped():
             time.sleep(1)
             return not writer_metrics([self.leader_address])["sealed_chunks"]
-        wait_until(has_shipped, LOAD_SECONDS_MAX, "the leader did not ship its chunks")
+        wait_until(has_shipped, WAIT_SECONDS_MAX, "the leader did not ship its chunks")
 
     def take_counts(self):
         """Returns the instructions of the replicas and the two pushers since the last call, each with the time."""
@@ -119,7 +122,7 @@ def measure(tools):
     counts = {}
     with CountedPyramid(tools) as system:
         for mode, loads in WORKLOADS.items():
-            with system.connect(mode, 1, LOAD_SECONDS_MAX) as client:
+            with system.connect(mode, 1, WAIT_SECONDS_MAX) as client:
                 for name, load in loads.items():
                     print(f"counting: {name}", file=sys.stderr, flush=True)
                     counts[name] = count_per_append(system, client, load)
