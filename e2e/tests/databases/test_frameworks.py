@@ -79,6 +79,10 @@ class Framework:
     def invoices(self):
         return [item for [item] in self.db.query("SELECT item FROM invoices ORDER BY id")]
 
+    def expected_invoices(self):
+        """The handlers skip an empty value, which is a deletion event."""
+        return [value for _, value in self.stream() if value]
+
     def shards(self):
         return json.loads(self.pyramid("sub", "status", "dev-orders", "--output=json"))["streams"]
 
@@ -138,17 +142,17 @@ class Framework:
         self.append(("awkward", value) for value in AWKWARD_VALUES[:-1])
         self.append([("awkward", AWKWARD_VALUES[-1])])
         self.wait_applied("orders")
-        self.assertTrue(self.invoices() == [value for _, value in self.stream()], "the invoices differ from the stream")
+        self.assertTrue(self.invoices() == self.expected_invoices(), "the invoices differ from the stream")
 
         self.pyramid("sub", "scale", "dev-orders", f"--shards={SHARDS}", "--yes")
         self.until("the stream is split", lambda: len(positions_of(self.db)) == 1 + SHARDS)
         self.append((f"key {number % 40}", f"item {number}") for number in range(400))
         self.wait_applied("orders")
-        self.assertCountEqual(self.invoices(), [value for _, value in self.stream()])
+        self.assertCountEqual(self.invoices(), self.expected_invoices())
 
     def check_bad_record(self):
         earlier = self.invoices()
-        bad_offset = len(earlier) + 1
+        bad_offset = len(self.stream()) + 1
         self.append(("one key", value) for value in ["before", "bad", "after"])
         self.until("the bad record is retried", lambda: any(
             (shard["state"], shard["accepted_offset"]) == ("RETRYING", bad_offset) for shard in self.shards()))
