@@ -6,12 +6,13 @@ once, in the order of its customer. Without those steps, the user must get the s
 
 import itertools
 import json
+import re
 import shutil
 import sys
 from collections import Counter
 
 from fixtures import CHANGE_GUIDE, HOST, PORTS, PostgreSQL, PostgreSQLDatabase, StreamingStandby, TestCase, code_blocks, is_listening
-from harness import RECIPES
+from harness import RECIPES, ROOT
 from outbox import Pusher, from_guide
 
 INPUTS = {"shop": None, "billing": "orders", "accounting": "invoices"}
@@ -19,6 +20,7 @@ OUTPUTS = {"shop": "orders", "billing": "invoices", "accounting": None}
 EVENTS = ["failover", "restore", "replay", "copy", "split", "reset", "upgrade", "logical_move"]
 CUSTOMERS = ["ann", "bob", "eve"]
 [DETACH] = code_blocks(CHANGE_GUIDE, "Copy or split a database")
+[FORGET_POSITIONS] = re.findall("`(DELETE FROM pyramid_positions WHERE name LIKE 'shop/%')`", (ROOT / CHANGE_GUIDE).read_text())
 
 # The cells that differ if the user skips the guides, and what the user then sees. The others need no step.
 WITHOUT_STEPS = {
@@ -232,7 +234,8 @@ class Chain(TestCase):
                 return self.until("the copy halts", lambda: "HALTED_STREAM_RECREATED" in writer("sub", "status", copy.kind) and "HALTED_STREAM_RECREATED")
             copy.pusher.wait_remedy("DESTINATION_CHANGED", "detach", OUTPUTS[copy.kind])
             return "DESTINATION_CHANGED" + writer("stream", "read", OUTPUTS[copy.kind])
-        copy.db.run_script(f"{DETACH} DELETE FROM pyramid_positions")
+        # Without Kubernetes, the name of a position starts with its subscription, not with a namespace.
+        copy.db.run_script(DETACH + FORGET_POSITIONS.replace("shop/", f"{copy.kind}:"))
         orders = self.new_orders()
         for it in staging.values():
             it.start()

@@ -325,6 +325,23 @@ class Restores(PooledTest):
         self.send("oil")
         self.assert_stream("first", "tea", "", "milk", "rice", "salt", "oil")
 
+    def test_comparing_twice_deletes_and_lists_nothing_more(self):
+        self.send("first")
+        self.publish("tea")
+        self.publish("secret", key="customer-4711")
+        backup = self.db.dump()
+        milk = self.publish("milk")
+        self.send()
+        self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+
+        self.db.run_script(backup)
+        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
+            self.follow_guide("customer-4711', 'UTF8')")
+            self.follow_guide("COPY sent FROM STDIN")
+            self.set_cursor()
+        self.assertEqual((self.rows(), self.lost_marks()), (["first"], milk))
+        self.assert_stream("first", "tea", "", "milk")
+
     def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
         def is_known_loss():
             with self.api.stream("GET", "/streams/orders/records") as response:
