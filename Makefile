@@ -226,7 +226,7 @@ sim: ## simulate the whole system with SEEDS seeds, starting at FROM; TESTS=NAME
 	SEEDS=$(or $(SEEDS),1000) FROM=$(or $(FROM),1) \
 		$(CARGO) test --workspace --locked --test sim -- --nocapture --test-threads=1 $(TESTS)
 
-torture: build ## run the crash tests with their full numbers, such as 100 kills and 50 power cuts
+torture: build tools ## run the crash tests with their full numbers, such as 100 kills and 50 power cuts
 	PYRAMID_WORKLOADS=500 PYRAMID_HISTORIES=2000 PYRAMID_KILL_ROUNDS=20 PYRAMID_KILLS=100 PYRAMID_POWER_CUTS=50 \
 		PYRAMID_REPLAY_BYTES=1073741824 PYRAMID_PUSHERS=300 PYRAMID_REPLICA_ROUNDS=5 PYRAMID_PAUSE_SECONDS=30 \
 		$(CARGO) test --workspace --locked --no-fail-fast --lib --test it --test process --test s3 -- \
