@@ -7,7 +7,7 @@
 //! [`open_files`] and [`fair_limit`] protect servers from their clients, and [`Backoff`] paces
 //! retries. [`duration`] and [`size`] parse the values of flags, and [`past_time`] checks times.
 //! [`cgroup`] reads the memory limit, and a [`Budget`] enforces a part of it.
-//! [`audit`] records what the peers of a server do.
+//! [`audit`] records what the peers of a server do. [`input`] reads the files of users.
 
 #![warn(missing_docs)]
 
@@ -19,6 +19,7 @@ mod directory;
 pub mod duration;
 mod environment;
 pub mod fair_limit;
+pub mod input;
 pub mod net;
 pub mod open_files;
 pub mod past_time;
