@@ -14,7 +14,6 @@ pub(crate) mod push_size;
 mod record_headers;
 mod refusal;
 pub(crate) mod store_pacer;
-pub(crate) mod ticket;
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,12 +24,13 @@ use axum::http::Uri;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pyramid_client::Client;
-use pyramid_protocol::SqlRevisions;
 pub use pyramid_protocol::bootstrap::PushLimits;
 use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::Connect;
+use pyramid_sql::SqlRevisions;
+use pyramid_sql::ticket::{self, SqlResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
@@ -39,7 +39,6 @@ use self::grpc::GrpcClient;
 pub use self::health_check::HealthCheck;
 use self::http::HttpClient;
 pub(crate) use self::refusal::SEND_TOKEN;
-use self::ticket::SqlResponse;
 use crate::application::negotiation::truncate_reason;
 use crate::application::push_size::{RequestLimit, records_that_fit};
 

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pyramid_protocol::SqlRevisions;
 use pyramid_protocol::limits::SHARDS_MAX;
 use pyramid_protocol::shard::is_subscription_name;
 use pyramid_runtime::net::is_loopback;
 use pyramid_runtime::{Entropy, SystemEntropy, duration};
+use pyramid_sql::SqlRevisions;
 
 use crate::application::{FixedHeaders, HealthCheck, InvalidHeaders, PushLimits, Target};
 use crate::health::Readiness;

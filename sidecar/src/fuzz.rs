@@ -9,10 +9,10 @@ use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{Accepted, NotReady, Position, Rejected, WrongOffset};
 use pyramid_protocol::{Offset, Records, records};
+use pyramid_sql::ticket::parse_response;
 
 use crate::application::http::interpret;
 use crate::application::negotiation::{PushAction, PushSummary, next_step};
-use crate::application::ticket::parse_response;
 use crate::delivery::halt::{HaltContext, HaltReason};
 use crate::delivery::halt_message::{MESSAGE_BYTES_MAX, halt_message};
 use crate::local::http::{append_options, body, push};

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 pub use pyramid_outbox::Config;
 use pyramid_outbox::STREAMS_MAX;
 use pyramid_outbox::connection::Source;
-use pyramid_protocol::{SqlRevisions, StreamName};
+use pyramid_protocol::StreamName;
+use pyramid_sql::SqlRevisions;
 
 /// The heading in `--help`.
 const HEADING: &str = "Outbox options";

@@ -21,13 +21,13 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use pyramid_client::{Client, connection};
-use pyramid_protocol::SqlRevisions;
 use pyramid_protocol::bootstrap::{
     Bootstrap, ContainerProbe, SubscriptionRoute, TRUST_BUNDLE_KEY, WriterAddress, find_stream,
 };
 use pyramid_protocol::{SpiffeId, StreamName};
 use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
+use pyramid_sql::SqlRevisions;
 use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_tls::Tls;
 use tokio::sync::{oneshot, watch};

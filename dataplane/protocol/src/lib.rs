@@ -58,7 +58,6 @@ pub mod records;
 pub mod refusal;
 pub mod shard;
 mod spiffe_id;
-mod sql_revisions;
 pub mod stored;
 pub mod stream_name;
 
@@ -72,7 +71,6 @@ pub use operator_term::{OperatorTerm, ParseOperatorTermError};
 pub use records::Records;
 pub use shard::{Cursor, KeyHash, Shard, ShardCount};
 pub use spiffe_id::{Grantee, ParseGranteeError, ParseSpiffeIdError, SpiffeId};
-pub use sql_revisions::SqlRevisions;
 pub use stream_name::StreamName;
 
 /// Defines a test that replays the calling crate's `tests/corpus/<name>` directories through the

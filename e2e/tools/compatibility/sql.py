@@ -5,22 +5,18 @@ A baseline has the whole files, so that e2e/tests/databases/test_upgrade.py can 
 
 import re
 
-MIGRATIONS = "dataplane/cli/src/commands/sql"
-OUTBOX = "sidecar/outbox/src/sql"
-# The parts of the migration for PostgreSQL, as dataplane/cli/src/commands/sql.rs includes them.
-INCLUDES = {
-    "positions": [f"{MIGRATIONS}/postgresql_positions.sql"],
-    "outbox": [f"{OUTBOX}/{name}.sql" for name in ("tables", "publish", "send")],
-}
+MIGRATIONS = "dataplane/sql"
 
 
 def reader(database):
     """Returns a function that makes the migration for this database from a checkout."""
     def read(root):
-        def part(match):
-            return "".join((root / name).read_text("utf-8") for name in INCLUDES[match[1]])
-
-        return re.sub(r"(?m)^-- include: (\w+)\n", part, (root / MIGRATIONS / f"{database}.sql").read_text("utf-8")).encode()
+        crate = root / MIGRATIONS
+        if database != "postgresql":
+            return (crate / f"{database}.sql").read_bytes()
+        revision = re.search(r"(?:latest:|REVISION: u32 =) (\d+)", (crate / "src/revision.rs").read_text("utf-8"))[1]
+        sql = (crate / "postgresql/migration.sql").read_text("utf-8").replace("@revision@", revision)
+        return re.sub(r"(?m)^-- include: (\S+)\n", lambda it: (crate / "postgresql" / it[1]).read_text("utf-8"), sql).encode()
     return read
 
 

@@ -16,7 +16,7 @@ from check import INTERFACES, ROOT, announced, is_removable
 
 PROTOS = "dataplane/protocol/proto"
 SOURCES = ["Cargo.toml", PROTOS, "docs/openapi.yaml", "helm/pyramid/crds", "helm/pyramid/values.schema.json", *names.SOURCES.values(),
-           sql.MIGRATIONS, sql.OUTBOX]
+           sql.MIGRATIONS]
 HARMLESS = None
 REMOVE = object()
 STRING = {"type": "string"}
@@ -110,14 +110,14 @@ NAME_CASES = [
     (names.SOURCES["annotations"], r"\| `pyramid.dev/kafka.*\n", "", HARMLESS),
     (METRICS, r"Type: \w+\. Diagnostic\.", "Type: other. Diagnostic.", HARMLESS),
 ]
-MIGRATION, POSITIONS = f"{sql.MIGRATIONS}/postgresql.sql", f"{sql.MIGRATIONS}/postgresql_positions.sql"
+MIGRATION, POSITIONS = f"{sql.MIGRATIONS}/postgresql/migration.sql", f"{sql.MIGRATIONS}/postgresql/positions/api.sql"
 SQL_CASES = [
     (POSITIONS, "RETURNS boolean", "RETURNS text", "without a revision"),
-    (f"{sql.OUTBOX}/tables.sql", "'1 day'", "'2 days'", "without a revision"),
-    (f"{sql.OUTBOX}/publish.sql", "RETURNS uuid", "RETURNS int", "without a revision"),
-    (f"{sql.OUTBOX}/send.sql", "RETURNS bigint", "RETURNS bytea", "without a revision"),
-    (MIGRATION, r"(own_revision CONSTANT integer :=) \d+;", r"\1 0;", "without a revision"),
-    (MIGRATION, r"(own_revision CONSTANT integer :=) \d+;", r"\1 999; added integer;", HARMLESS),
+    (f"{sql.MIGRATIONS}/postgresql/outbox/tables.sql", "'1 day'", "'2 days'", "without a revision"),
+    (f"{sql.MIGRATIONS}/postgresql/outbox/publish.sql", "RETURNS uuid", "RETURNS int", "without a revision"),
+    (f"{sql.MIGRATIONS}/postgresql/outbox/repair.sql", "RETURNS bigint", "RETURNS bytea", "without a revision"),
+    (MIGRATION, r"(own_revision CONSTANT integer :=) @revision@;", r"\1 0;", "without a revision"),
+    (MIGRATION, r"(own_revision CONSTANT integer :=) @revision@;", r"\1 999; added integer;", HARMLESS),
     (POSITIONS, "(?m)^ *-- ", "-- Other words.\n\n-- ", HARMLESS),
 ]
 

@@ -1,4 +1,4 @@
-//! [`Database`]: the calls of the functions in `sql/send.sql`, over one connection for all streams.
+//! [`Database`]: the calls of the outbox's SQL functions, over one connection for all streams.
 //!
 //! Each call is one round trip and one transaction, and leaves no state in a pooler's session. A
 //! call that takes a lock is also a single message. A pusher whose node goes silent therefore

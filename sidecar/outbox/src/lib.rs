@@ -9,7 +9,7 @@
 //! `duty`, `round`, `cursors`, `expiry`, `budget` and `stop` make decisions without I/O, and
 //! `sender` carries the decisions out for one stream. `poller` passes the state of the database to
 //! all senders, and `reporter` sends the outbox's status to the Writer. `database` calls the
-//! functions of [`SQL`].
+//! functions that the crate `pyramid-sql` installs.
 
 #![warn(missing_docs)]
 
@@ -35,8 +35,9 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join, join4};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use pyramid_protocol::{SqlRevisions, StreamName};
+use pyramid_protocol::StreamName;
 use pyramid_runtime::Budget;
+use pyramid_sql::SqlRevisions;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -49,14 +50,6 @@ use crate::sender::Sender;
 use crate::shared::Shared;
 pub use crate::shared::{Host, Route};
 pub use crate::status::{Backlog, Problem, Status, StreamStatus};
-
-/// The part of `pyramid sql postgresql` that creates the outbox's tables and functions. The migration
-/// replaces `@schema@` with the name of its schema.
-pub const SQL: &str = concat!(
-    include_str!("sql/tables.sql"),
-    include_str!("sql/publish.sql"),
-    include_str!("sql/send.sql"),
-);
 
 /// The maximum number of streams that one pusher sends.
 pub const STREAMS_MAX: usize = 256;

@@ -24,11 +24,11 @@ use pyramid_protocol::json::{JsonPush, TICKET_HEADER, VERSION, VERSION_HEADER};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::{Connect, Connection};
+use pyramid_sql::ticket::{RENAMED_POSITION, USE_NEW_NAME, response_in_body};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::refusal::{Refusal, status_text};
-use super::ticket::{RENAMED_POSITION, USE_NEW_NAME, response_in_body};
 use super::{
     DisconnectCounter, Error, FixedHeaders, HealthCheck, InvalidTarget, SEE_LOG, TOO_LARGE, Target,
     response_with, root_cause,

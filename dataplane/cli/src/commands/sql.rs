@@ -35,32 +35,11 @@ enum Database {
 
 /// Prints the SQL, regardless of `--output`.
 pub(crate) fn run(args: &Args, output: &mut Output) -> anyhow::Result<()> {
-    let sql = match args.database {
-        Database::Postgresql => &postgresql(),
-        Database::Mysql => include_str!("sql/mysql.sql"),
-        Database::Sqlite => include_str!("sql/sqlite.sql"),
-    };
+    let sql = pyramid_sql::migration(match args.database {
+        Database::Postgresql => pyramid_sql::Database::Postgresql,
+        Database::Mysql => pyramid_sql::Database::Mysql,
+        Database::Sqlite => pyramid_sql::Database::Sqlite,
+    });
     sql.lines().try_for_each(|line| output.line(line))?;
     output.flush()
-}
-
-/// Returns one statement, so that all parts always have the same revision.
-fn postgresql() -> String {
-    let positions = include_str!("sql/postgresql_positions.sql");
-    include_str!("sql/postgresql.sql")
-        .replace("-- include: positions\n", positions)
-        .replace("-- include: outbox\n", pyramid_outbox::SQL)
-}
-
-#[cfg(test)]
-mod tests {
-    use pyramid_protocol::SqlRevisions;
-
-    #[test]
-    fn migration_has_the_latest_revision() {
-        let latest = SqlRevisions::BUILT_IN.latest;
-        let sql = super::postgresql();
-        assert!(sql.contains(&format!("own_revision CONSTANT integer := {latest};")));
-        assert!(!sql.contains("-- include"));
-    }
 }

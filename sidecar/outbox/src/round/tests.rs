@@ -1,5 +1,5 @@
 //! Runs the rounds of several senders against a model of the databases and the stream, with faults
-//! between any two steps. The model's database has the rules of `sql/send.sql`.
+//! between any two steps. The model's database has the rules of the outbox's SQL.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -25,7 +25,7 @@
 
 DO $migration$
 DECLARE
-    own_revision CONSTANT integer := 1;
+    own_revision CONSTANT integer := @revision@;
     own_schema CONSTANT text := pg_catalog.quote_ident(pg_catalog.current_schema());
     search_path CONSTANT text := pg_catalog.current_setting('search_path');
     installed_revision integer;
@@ -159,14 +159,25 @@ END $$;
 
 PERFORM set_config('pyramid.migration_schema', own_schema, true);
 
--- include: positions
+-- include: positions/api.sql
+-- include: positions/locks.sql
+-- include: positions/guard.sql
 
 -- The outbox names its own objects with their schema, and finds all others only in pg_catalog.
 -- A role that can create objects in the schema therefore cannot overload what the outbox calls.
 PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 EXECUTE replace($outbox$ DO $statements$ BEGIN
 
--- include: outbox
+-- include: outbox/tables.sql
+-- include: outbox/publish.sql
+-- include: outbox/triggers.sql
+-- include: outbox/identity.sql
+-- include: outbox/chain.sql
+-- include: outbox/batches.sql
+-- include: outbox/expire.sql
+-- include: outbox/poll.sql
+-- include: outbox/repair.sql
+-- include: outbox/settings.sql
 
 END $statements$ $outbox$, '@schema@', own_schema);
 PERFORM set_config('search_path', search_path, true);

@@ -17,10 +17,10 @@ use serde::Serialize;
 const RESPONSE_PREFIX: &str = "pyramid ";
 
 /// The position that a rename leaves under the old name.
-pub(super) const RENAMED_POSITION: &str = "renamed";
+pub const RENAMED_POSITION: &str = "renamed";
 
 /// The advice for [`RENAMED_POSITION`].
-pub(super) const USE_NEW_NAME: &str = "this subscription's positions were renamed, so use its new \
+pub const USE_NEW_NAME: &str = "this subscription's positions were renamed, so use its new \
     name; see docs/guides/change-a-database.md#rename-a-subscription";
 
 const RETURN_UNCHANGED: &str = "return the text of pyramid_finish() unchanged";
@@ -43,7 +43,8 @@ struct Ticket<'a> {
 
 /// Returns the ticket of a push for a pusher that needs this revision, or `None` if a position is
 /// invalid.
-pub(super) fn encode(push: &pb::PushRequest, needed_revision: u32) -> Option<String> {
+#[must_use]
+pub fn encode(push: &pb::PushRequest, needed_revision: u32) -> Option<String> {
     let token = |at: pb::Position| Position::try_from(at).ok().map(PositionToken);
     let cursors = push.positions.keys();
     let prefix = cursors.fold(push.cursor.as_str(), |it, other| common_prefix(it, other));
@@ -75,23 +76,28 @@ fn common_prefix<'a>(text: &'a str, other: &str) -> &'a str {
 
 /// A response of `pyramid_finish`.
 #[derive(Debug, PartialEq)]
-pub(crate) struct SqlResponse {
+pub struct SqlResponse {
     /// The revision that is installed in the database.
-    pub(super) revision: u32,
+    pub revision: u32,
     /// `Accepted` or `WrongOffset`, or `None` if the ticket needs a newer revision.
-    pub(super) result: Option<PushResult>,
+    pub result: Option<PushResult>,
 }
 
 /// Returns the response in an HTTP body, if it has one. Frameworks send a text either as it is or as a
 /// JSON string.
-pub(super) fn response_in_body(body: &[u8]) -> Option<String> {
+#[must_use]
+pub fn response_in_body(body: &[u8]) -> Option<String> {
     let text = serde_json::from_slice(body).ok();
     let text = text.or_else(|| Some(str::from_utf8(body).ok()?.trim().to_owned()));
     text.filter(|it| it.starts_with(RESPONSE_PREFIX))
 }
 
-/// Parses a response, or returns advice for the application's developer.
-pub(crate) fn parse_response(text: &str) -> Result<SqlResponse, &'static str> {
+/// Parses a response.
+///
+/// # Errors
+///
+/// Returns advice for the application's developer if the text is not a valid response.
+pub fn parse_response(text: &str) -> Result<SqlResponse, &'static str> {
     let position = |text: &str| {
         let token = text.parse::<PositionToken>();
         token.map(|token| Some(pb::Position::from(token.0)))

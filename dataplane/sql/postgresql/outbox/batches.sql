@@ -1,0 +1,340 @@
+-- Forms a new batch after `base`, which is the chain's last batch, and raises id_bound if possible.
+-- `batch_name` is NULL if no row waits.
+-- `drawn_id` is the sequence's last value, which the caller must read before this transaction gets its
+-- transaction id. Only older transactions can then have drawn an id up to `drawn_id`.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_form_batch(
+    base @schema@.pyramid_outbox_batches, server_since bigint, drawn_id bigint,
+    OUT batch_name text, OUT row_count bigint, OUT bytes bigint, OUT first_mark uuid, OUT has_more boolean
+) LANGUAGE plpgsql AS $$
+DECLARE
+    rows_max CONSTANT integer := 1000;
+    -- A row that exceeds this size gets a batch of its own.
+    bytes_max CONSTANT integer := 524288;
+    next @schema@.pyramid_outbox_batches := base;
+    -- Check this before reading the queue, so that the read sees the rows of all settled transactions.
+    is_settled CONSTANT boolean := @schema@.pyramid_outbox_is_settled(base.settling_xid);
+    first_id bigint;
+    waiting uuid[];
+    candidate record;
+    chosen uuid[] := '{}';
+    sent uuid[];
+    strays uuid[];
+BEGIN
+    -- After a move by logical replication, the sequence can be behind the ids of the copied rows. New
+    -- rows would then be below the bound, and before the older rows. So reset the bound, and put the
+    -- copied rows first.
+    IF (SELECT last_value FROM @schema@.pyramid_outbox_id_seq) < greatest(base.last_id, base.settling_id) THEN
+        next.id_bound := 0;
+        next.settling_id := 0;
+    END IF;
+    IF EXISTS (
+        SELECT FROM @schema@.pyramid_outbox_waiting(base.stream, (SELECT last_value + 1 FROM @schema@.pyramid_outbox_id_seq), 1) AS w
+        WHERE w.id > (SELECT last_value FROM @schema@.pyramid_outbox_id_seq)
+    ) THEN
+        PERFORM @schema@.pyramid_outbox_put_first(base.stream, ARRAY(
+            SELECT w.mark FROM @schema@.pyramid_outbox_waiting(base.stream, 0::bigint, NULL::integer) AS w
+            WHERE w.id NOT BETWEEN 0 AND (SELECT last_value FROM @schema@.pyramid_outbox_id_seq) ORDER BY w.id
+        ));
+    END IF;
+
+    SELECT array_agg(mark ORDER BY id, mark), min(id) INTO waiting, first_id FROM (
+        SELECT DISTINCT id, mark FROM @schema@.pyramid_outbox_waiting(base.stream, next.id_bound, rows_max) ORDER BY id, mark LIMIT rows_max
+    ) AS oldest;
+    next.id_bound := greatest(next.id_bound, least(first_id, CASE WHEN is_settled THEN next.settling_id + 1 ELSE next.id_bound END));
+    IF is_settled THEN
+        next.settling_id := drawn_id;
+        next.settling_xid := pg_current_xact_id();
+    END IF;
+
+    -- After a failover, the new primary can have a transaction as prepared although the stream already
+    -- has its records, which the pusher then lists as lost. If that transaction commits later, its rows
+    -- appear in the queue. Take these rows out of the queue and off the list, and do not send them
+    -- again.
+    sent := ARRAY(
+        SELECT listed.mark FROM unnest(waiting) AS listed (mark)
+        WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream)
+            AND (SELECT true FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream AND mark = listed.mark)
+    );
+    IF cardinality(sent) > 0 THEN
+        DELETE FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream AND mark = ANY (sent);
+        PERFORM @schema@.pyramid_outbox_take(base.stream, sent);
+        waiting := ARRAY(SELECT mark FROM unnest(waiting) WITH ORDINALITY AS listed (mark, place) WHERE mark <> ALL (sent) ORDER BY place);
+    END IF;
+
+    bytes := 0;
+    has_more := cardinality(waiting) = rows_max;
+    FOR candidate IN SELECT r.place, r.mark, r.bytes FROM @schema@.pyramid_outbox_rows(base.stream, waiting) AS r ORDER BY r.place LOOP
+        IF bytes + candidate.bytes > bytes_max AND cardinality(chosen) > 0 THEN
+            waiting := waiting[1 : candidate.place - 1];
+            has_more := true;
+            EXIT;
+        END IF;
+        chosen := array_append(chosen, candidate.mark);
+        bytes := bytes + candidate.bytes;
+    END LOOP;
+
+    -- Some entries of the queue have no row in this stream. While triggers were disabled, a person has
+    -- deleted these rows or changed their stream. Drop the entries, and let moved rows wait as
+    -- untracked.
+    IF cardinality(chosen) < cardinality(waiting) THEN
+        has_more := true;
+        strays := ARRAY(SELECT unnest(waiting) EXCEPT SELECT unnest(chosen));
+        strays := @schema@.pyramid_outbox_take(base.stream, strays);
+        UPDATE @schema@.pyramid_outbox SET is_tracked = false WHERE mark = ANY (strays);
+    END IF;
+
+    IF cardinality(chosen) > 0 THEN
+        chosen := @schema@.pyramid_outbox_take(base.stream, chosen);
+    END IF;
+    row_count := cardinality(chosen);
+    IF row_count > 0 THEN
+        batch_name := (base.number + 1) || ':'
+            || (left(split_part(base.name, ':', 2), 8) || lpad(to_hex(server_since), 12, '0') || right(gen_random_uuid()::text, 12))::uuid;
+        first_mark := chosen[1];
+        INSERT INTO @schema@.pyramid_outbox_batches
+            (stream, number, name, record_count, marks, number_bound, id_bound, last_id, settling_id, settling_xid)
+        VALUES (base.stream, base.number + 1, batch_name, row_count, chosen, base.number_bound, next.id_bound, drawn_id,
+            next.settling_id, next.settling_xid);
+    ELSIF base.id_bound <= base.last_id AND is_settled OR drawn_id < greatest(base.last_id, base.settling_id) THEN
+        UPDATE @schema@.pyramid_outbox_batches
+        SET id_bound = next.id_bound, last_id = least(last_id, drawn_id), settling_id = next.settling_id, settling_xid = next.settling_xid
+        WHERE stream = base.stream AND number = base.number;
+    END IF;
+END $$;
+
+-- Returns what the pusher must do next for a stream, and forms a batch if the stream has all earlier
+-- batches. `cursor_value` is the value of the cursor of the identity `caller_id` in the stream
+-- `new_target`, or empty if the cursor is missing. `outcome` is one of these:
+--   batch           append the batch `batch_name`, and call again at once if `has_more` is set
+--   nothing         the stream has all rows
+--   changed         rows of the next batch were deleted or have grown, so the batch must be discarded
+--   unknown_cursor  the chain, which has the numbers `oldest_number` to `last_number`, lacks the cursor's batch
+--   vanished        the cursor is missing although it once existed
+--   other_identity  the database has been reset since the caller's last poll
+--   other_target    the outbox has sent to another stream, or only to other Writers
+--   other_stream    this stream has no chain yet, and the chain of `other_stream` has the cursor's batch
+--   older_server    a database on an older server has the same identity, and is sending
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_batch(
+    stream_name text, caller_id uuid, new_target text, target_epoch numeric, cursor_value text,
+    OUT outcome text, OUT base_name text, OUT batch_name text, OUT row_count bigint, OUT bytes bigint, OUT first_mark uuid,
+    OUT has_more boolean, OUT oldest_number bigint, OUT last_number bigint, OUT other_stream text
+) LANGUAGE plpgsql AS $$
+DECLARE
+    bytes_max CONSTANT integer := 524288;
+    drawn_id CONSTANT bigint := (SELECT last_value FROM @schema@.pyramid_outbox_id_seq);
+    cluster_id CONSTANT text := split_part(new_target, '/', 1);
+    -- The number of the cursor's batch, its chain, and the server that has formed the batch.
+    cursor_parts CONSTANT text[] := regexp_match(replace(cursor_value, '-', ''), '^([0-9]{1,18})[:]([0-9a-f]{8})([0-9a-f]{12})');
+    cursor_server CONSTANT bigint := ('x' || cursor_parts[3])::bit(48)::bigint;
+    chain @schema@.pyramid_outbox_streams;
+    last @schema@.pyramid_outbox_batches;
+    successor @schema@.pyramid_outbox_batches;
+    base bigint;
+BEGIN
+    IF (@schema@.pyramid_outbox_check()).database_id IS DISTINCT FROM caller_id THEN
+        outcome := 'other_identity';
+        RETURN;
+    END IF;
+    chain := @schema@.pyramid_outbox_lock(stream_name);
+    IF chain.database_id <> caller_id THEN
+        PERFORM @schema@.pyramid_outbox_refuse_identity(chain.database_id);
+    END IF;
+
+    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE other_server = 'older') THEN
+        outcome := 'older_server';
+        RETURN;
+    END IF;
+
+    SELECT * INTO last FROM @schema@.pyramid_outbox_last_batch(stream_name);
+    IF NOT FOUND THEN
+        -- Start no chain until there is a row or a cursor. While this stream has no chain, a person can
+        -- still move another stream's chain to it.
+        IF cursor_value = '' AND NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(stream_name, 0::bigint, 1)) THEN
+            outcome := 'nothing';
+            RETURN;
+        END IF;
+        -- If this stream was restored from another stream under a new name, it has that stream's
+        -- cursor.
+        SELECT stream INTO other_stream FROM @schema@.pyramid_outbox_streams
+        WHERE cursor_value <> '' AND @schema@.pyramid_outbox_number(stream, cursor_value) IS NOT NULL LIMIT 1;
+        IF FOUND THEN
+            outcome := 'other_stream';
+            RETURN;
+        END IF;
+        -- Start the chain with batch 0. Its name is not random, so a database that is restored from an
+        -- earlier backup derives the same name. The name depends on the stream, because a relay can
+        -- copy the headers of one stream into another, and the two chains must not be confused.
+        INSERT INTO @schema@.pyramid_outbox_batches (stream, number, name, record_count, marks, archived_at)
+        VALUES (stream_name, 0, '0:' || left(encode(sha256(convert_to(caller_id || ' ' || stream_name, 'UTF8')), 'hex'), 32)::uuid, 0, '{}', now())
+        RETURNING * INTO last;
+    END IF;
+    IF chain.target IS DISTINCT FROM new_target THEN
+        IF EXISTS (
+            SELECT FROM @schema@.pyramid_outbox_streams
+            WHERE split_part(target, '/', 1) = cluster_id AND replaced_cluster_id = split_part(chain.target, '/', 1)
+        ) THEN
+            PERFORM @schema@.pyramid_outbox_allow(stream_name, new_target);
+            chain := @schema@.pyramid_outbox_lock(stream_name);
+        -- A chain that has batches but no target was moved here from another stream's name.
+        ELSIF chain.target IS NOT NULL OR last.number > 0
+            OR NOT (SELECT bool_or(split_part(target, '/', 1) = cluster_id) FROM @schema@.pyramid_outbox_streams)
+        THEN
+            outcome := 'other_target';
+            RETURN;
+        END IF;
+    END IF;
+
+    base := @schema@.pyramid_outbox_number(stream_name, cursor_value);
+    IF base IS NULL THEN
+        outcome := 'unknown_cursor';
+        last_number := last.number;
+        SELECT min(number) INTO oldest_number FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number >= last.number_bound;
+        -- Another server has formed the cursor's batch. If its number is higher than any that an
+        -- earlier server can have appended, this database has not lost the batch: a second live
+        -- database is sending.
+        IF chain.epoch = target_epoch AND cursor_server <> chain.server_since AND cursor_parts[2] = left(split_part(last.name, ':', 2), 8)
+            AND cursor_parts[1]::bigint > greatest(chain.inherited_number_max, oldest_number) AND chain.inherited_number_max IS NOT NULL
+        THEN
+            UPDATE @schema@.pyramid_outbox_streams SET other_server = CASE WHEN cursor_server < server_since THEN 'older' ELSE 'newer' END
+            WHERE stream = stream_name RETURNING CASE WHEN other_server = 'older' THEN 'older_server' ELSE outcome END INTO outcome;
+        END IF;
+        RETURN;
+    END IF;
+
+    SELECT name INTO base_name FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base;
+    IF cursor_value = '' AND chain.has_had_cursor THEN
+        outcome := 'vanished';
+        RETURN;
+    ELSIF cursor_server = chain.server_since THEN
+        -- The stream has a batch of this server, so no earlier server can append another batch.
+        IF (chain.epoch, chain.inherited_number_max) IS DISTINCT FROM (target_epoch, 0::bigint) OR NOT chain.has_had_cursor THEN
+            UPDATE @schema@.pyramid_outbox_streams SET has_had_cursor = true, epoch = target_epoch, inherited_number_max = 0
+            WHERE stream = stream_name;
+        END IF;
+    ELSIF cursor_value <> '' AND NOT chain.has_had_cursor THEN
+        UPDATE @schema@.pyramid_outbox_streams SET has_had_cursor = true WHERE stream = stream_name;
+    END IF;
+
+    IF base = last.number THEN
+        SELECT * INTO batch_name, row_count, bytes, first_mark, has_more
+        FROM @schema@.pyramid_outbox_form_batch(last, chain.server_since, drawn_id);
+        outcome := CASE WHEN batch_name IS NULL THEN 'nothing' ELSE 'batch' END;
+        -- If the cursor's batch is not from this server, ask for another call at once. That call
+        -- records that the stream has this server's first batch.
+        has_more := has_more OR cursor_server IS DISTINCT FROM chain.server_since;
+        IF batch_name IS NOT NULL AND chain.target IS NULL THEN
+            UPDATE @schema@.pyramid_outbox_streams SET database_id = caller_id, target = new_target WHERE stream = stream_name;
+        END IF;
+        RETURN;
+    END IF;
+
+    -- The batch after the cursor exists already. Its append is in flight, has failed, or was lost in a
+    -- recovery of the Writer.
+    SELECT * INTO successor FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base + 1;
+    SELECT count(*), sum(r.bytes) INTO row_count, bytes FROM @schema@.pyramid_outbox_rows(stream_name, successor.marks) AS r;
+    batch_name := successor.name;
+    first_mark := successor.marks[1];
+    has_more := true;
+    IF row_count = successor.record_count AND (row_count = 1 OR bytes <= bytes_max) THEN
+        outcome := 'batch';
+        IF successor.archived_at IS NOT NULL THEN
+            UPDATE @schema@.pyramid_outbox_batches SET archived_at = NULL WHERE stream = stream_name AND number > base;
+        END IF;
+        -- Update at most once a minute, or a batch that the Writer refuses for hours would pile up
+        -- versions.
+        UPDATE @schema@.pyramid_outbox_batches SET sent_at = now()
+        WHERE stream = stream_name AND number = base + 1 AND sent_at < now() - interval '1 minute';
+    ELSE
+        -- Rows of the batch were deleted or have grown. Do not discard the batch yet: the caller's
+        -- cursor may be stale, and the stream may have the batch. The caller must first move the
+        -- cursor.
+        outcome := 'changed';
+    END IF;
+END $$;
+
+-- Returns the records of a batch in order. Returns no records if the batch was replaced, or if it has
+-- more than `bytes_max` bytes. This is separate from pyramid_outbox_next_batch, so that the stream's
+-- row is not locked while the server sends a large result.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_records(stream_name text, batch_name text, bytes_max bigint)
+RETURNS TABLE (mark text, time_ms bigint, key bytea, value bytea, header_names text[], header_values text[])
+-- All statements of a stable function have the same snapshot.
+STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    batch_number CONSTANT bigint := @schema@.pyramid_outbox_number(stream_name, batch_name);
+BEGIN
+    -- If the pusher's node is lost during the result, this session would otherwise keep its snapshot,
+    -- and so hold back VACUUM.
+    PERFORM set_config('tcp_user_timeout', '10s', true);
+    RETURN QUERY
+    SELECT outbox.mark::text, CASE WHEN isfinite(outbox.created_at) THEN (date_part('epoch', outbox.created_at) * 1000)::bigint ELSE 0 END,
+           outbox.key, outbox.value,
+           CASE WHEN outbox.headers IS NOT NULL THEN ARRAY(SELECT h.key FROM jsonb_each_text(outbox.headers) AS h) END,
+           CASE WHEN outbox.headers IS NOT NULL THEN ARRAY(SELECT coalesce(h.value, '') FROM jsonb_each_text(outbox.headers) AS h) END
+    FROM (
+        SELECT *, sum(bytes) OVER () AS total_bytes FROM @schema@.pyramid_outbox_rows(
+            stream_name, (SELECT marks FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = batch_number)
+        )
+    ) AS outbox
+    WHERE outbox.total_bytes <= bytes_max ORDER BY outbox.place;
+END $$;
+
+-- Copies batches from the stream back into the chain, after the database has lost them in a failover or
+-- a restore. Each batch is stored after its base (its predecessor), and replaces any later batches. A
+-- batch whose base is unknown is skipped.
+-- `batches` is an array of objects with a name, a base, marks, and the offset of the first record. The
+-- caller must have read `cursor_value` while this server was already running. Returns how many of the
+-- batches the chain has now, and how many of their records have no row.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_store_batches(
+    stream_name text, caller_id uuid, new_target text, target_epoch numeric, cursor_value text, batches jsonb,
+    OUT known_count integer, OUT lost_count integer
+) LANGUAGE plpgsql AS $$
+DECLARE
+    batch record;
+    base bigint;
+    added_count integer;
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check(), @schema@.pyramid_outbox_lock(stream_name);
+    known_count := 0;
+    lost_count := 0;
+    FOR batch IN SELECT * FROM jsonb_to_recordset(batches) AS batch (name text, base text, marks uuid[], first_offset bigint) LOOP
+        base := @schema@.pyramid_outbox_number(stream_name, batch.base);
+        CONTINUE WHEN base IS NULL;
+        known_count := known_count + 1;
+        CONTINUE WHEN @schema@.pyramid_outbox_number(stream_name, batch.name) IS NOT NULL;
+
+        PERFORM @schema@.pyramid_outbox_cut(stream_name, base);
+        INSERT INTO @schema@.pyramid_outbox_batches
+            (stream, number, name, record_count, marks, number_bound, id_bound, last_id, settling_id, settling_xid)
+        SELECT stream, number + 1, batch.name, cardinality(batch.marks), batch.marks, number_bound, id_bound,
+            greatest(last_id, id_bound), settling_id, settling_xid
+        FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base;
+        CONTINUE WHEN cardinality(@schema@.pyramid_outbox_take(stream_name, batch.marks)) = cardinality(batch.marks);
+
+        -- Some of the batch's rows were not waiting for this stream. They may wait under a mistyped
+        -- name, if a person has corrected the name and the database has lost only that correction.
+        UPDATE @schema@.pyramid_outbox AS outbox SET stream = stream_name
+        WHERE mark = ANY (batch.marks) AND stream <> stream_name
+            AND (is_tracked IS FALSE OR (SELECT true FROM @schema@.pyramid_outbox_queue WHERE mark = outbox.mark));
+        IF FOUND THEN
+            PERFORM @schema@.pyramid_outbox_take(stream_name, batch.marks);
+        END IF;
+
+        INSERT INTO @schema@.pyramid_outbox_lost (stream, mark, record_offset)
+        SELECT stream_name, listed.mark, batch.first_offset + place - 1 FROM unnest(batch.marks) WITH ORDINALITY AS listed (mark, place)
+        WHERE (SELECT true FROM @schema@.pyramid_outbox WHERE mark = listed.mark AND is_tracked IS TRUE) IS NULL
+            -- The row's prepared transaction has committed since the batch took its rows. List the row
+            -- all the same, so that pyramid_outbox_form_batch does not send it again.
+            OR (SELECT true FROM @schema@.pyramid_outbox_queue WHERE mark = listed.mark)
+        ON CONFLICT DO NOTHING;
+        GET DIAGNOSTICS added_count = ROW_COUNT;
+        lost_count := lost_count + added_count;
+    END LOOP;
+
+    -- Record the highest number that an earlier server can have appended. That is one above the
+    -- cursor's number, because the earlier server's last append may still be in the network.
+    UPDATE @schema@.pyramid_outbox_streams
+    SET database_id = caller_id, target = coalesce(target, new_target), has_had_cursor = true, epoch = target_epoch,
+        inherited_number_max = split_part(cursor_value, ':', 1)::bigint + 1
+    WHERE stream = stream_name AND known_count > 0 AND (inherited_number_max IS NULL OR epoch <> target_epoch);
+END $$;
+

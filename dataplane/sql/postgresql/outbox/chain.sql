@@ -1,0 +1,115 @@
+-- Returns the number of a batch, or NULL if the chain lacks the batch. An empty name stands for a
+-- missing cursor, and so for the batch start_number.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_number(stream_name text, batch_name text) RETURNS bigint
+STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    prefix bigint := substring(batch_name FROM '^([0-9]{1,18}):');
+BEGIN
+    IF batch_name = '' THEN
+        SELECT start_number INTO prefix FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name;
+    END IF;
+    RETURN (SELECT number FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = prefix AND batch_name IN (name, ''));
+END $$;
+
+-- Returns the last batch of a chain.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_last_batch(stream_name text) RETURNS SETOF @schema@.pyramid_outbox_batches
+STABLE LANGUAGE sql AS $$
+    SELECT * FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name ORDER BY number DESC LIMIT 1
+$$;
+
+-- Returns the first `count_max` rows of the queue from `id_bound` on, and the first `count_max`
+-- untracked rows.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_waiting(stream_name text, id_bound bigint, count_max integer)
+RETURNS TABLE (id bigint, mark uuid) STABLE LANGUAGE sql AS $$
+    (SELECT id, mark FROM @schema@.pyramid_outbox_queue WHERE stream = stream_name AND id >= id_bound ORDER BY id LIMIT count_max)
+    UNION ALL
+    (SELECT id, mark FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked ORDER BY id LIMIT count_max)
+$$;
+
+-- Returns whether all transactions that are older than `xid` have ended.
+-- The caller has read `xid` from a row that the transaction `xid` has committed. If `xid` is in the
+-- future, that row was copied from another server, whose transactions do not matter here.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_is_settled(xid xid8) RETURNS boolean STABLE LANGUAGE sql AS $$
+    SELECT xid < pg_snapshot_xmin(pg_current_snapshot()) OR xid >= pg_snapshot_xmax(pg_current_snapshot())
+$$;
+
+-- Returns the stream's rows that have these marks. `place` is the index of a row's mark in `marks`.
+-- `bytes` is an upper bound for the size of the key, the value and the encoded headers.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_rows(stream_name text, marks uuid[])
+RETURNS TABLE (place bigint, mark uuid, key bytea, value bytea, headers jsonb, created_at timestamptz, bytes bigint)
+STABLE LANGUAGE sql AS $$
+    SELECT listed.place, listed.mark, key, value, headers, created_at, bytes
+    FROM unnest(marks) WITH ORDINALITY AS listed (mark, place), LATERAL (
+        SELECT *, length(key)::bigint + length(value) + CASE WHEN headers IS NULL THEN 0 ELSE (
+            SELECT coalesce(sum(length(convert_to(concat(h.key, h.value), 'UTF8')) + 12), 0) FROM jsonb_each_text(headers) AS h
+        ) END AS bytes
+        -- LIMIT makes the planner look each row up by its mark, whatever the statistics are.
+        FROM @schema@.pyramid_outbox WHERE mark = listed.mark LIMIT 1
+    ) AS outbox
+    WHERE stream = stream_name
+$$;
+
+-- Takes the rows with these marks out of the queue, or sets is_tracked if they are untracked, so that
+-- they no longer wait for a batch. Returns the marks of the rows that were waiting, in the given order.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_take(stream_name text, marks uuid[]) RETURNS uuid[] LANGUAGE plpgsql AS $$
+DECLARE
+    taken uuid[];
+BEGIN
+    -- IS NOT DISTINCT FROM keeps the planner from choosing the index by stream.
+    WITH queued AS (
+        DELETE FROM @schema@.pyramid_outbox_queue WHERE mark = ANY (marks) AND stream IS NOT DISTINCT FROM stream_name RETURNING mark
+    )
+    SELECT array_agg(mark) INTO taken FROM queued;
+    IF cardinality(taken) = cardinality(marks) THEN
+        RETURN marks;
+    END IF;
+    WITH untracked AS (
+        UPDATE @schema@.pyramid_outbox SET is_tracked = true
+        WHERE mark = ANY (marks) AND stream IS NOT DISTINCT FROM stream_name AND is_tracked IS NOT TRUE RETURNING mark
+    )
+    SELECT taken || array_agg(mark) INTO taken FROM untracked;
+    RETURN ARRAY(
+        SELECT mark FROM unnest(marks) WITH ORDINALITY AS listed (mark, place) WHERE mark = ANY (taken) ORDER BY place
+    );
+END $$;
+
+-- Makes the rows with these marks wait before all other rows of the stream, in the given order. They
+-- become untracked rows with negative ids.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_put_first(stream_name text, marks uuid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    first_id CONSTANT bigint := least(0, (SELECT min(id) FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked));
+    listed record;
+BEGIN
+    FOR listed IN SELECT place, mark FROM @schema@.pyramid_outbox_rows(stream_name, marks) LOOP
+        UPDATE @schema@.pyramid_outbox SET is_tracked = false, id = first_id - cardinality(marks) - 1 + listed.place WHERE mark = listed.mark;
+        DELETE FROM @schema@.pyramid_outbox_queue WHERE mark = listed.mark;
+    END LOOP;
+END $$;
+
+-- Deletes the batches after the number `base`, and makes their rows wait for a batch again. The caller
+-- must know that the stream lacks these batches.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_cut(stream_name text, base bigint) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    removed_marks uuid[];
+BEGIN
+    WITH removed AS (DELETE FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > base RETURNING number, marks)
+    SELECT array_agg(mark ORDER BY number, place) INTO removed_marks FROM removed, unnest(marks) WITH ORDINALITY AS listed (mark, place);
+    IF removed_marks IS NOT NULL THEN
+        PERFORM @schema@.pyramid_outbox_put_first(stream_name, removed_marks);
+        DELETE FROM @schema@.pyramid_outbox_lost WHERE stream = stream_name AND mark = ANY (removed_marks);
+    END IF;
+END $$;
+
+-- Removes a batch whose rows were deleted or have grown, and all later batches. The remaining rows of
+-- these batches wait again.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_discard(stream_name text, batch_name text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    base bigint;
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check(), @schema@.pyramid_outbox_lock(stream_name);
+    base := @schema@.pyramid_outbox_number(stream_name, batch_name) - 1;
+    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base) THEN
+        PERFORM @schema@.pyramid_outbox_cut(stream_name, base);
+    END IF;
+END $$;
+

@@ -1,0 +1,147 @@
+-- The positions, and the functions that a handler calls. The functions keep the state of a push in the
+-- transaction's settings pyramid.*. A migration can replace the functions between pyramid_begin and
+-- pyramid_finish, so a new revision must keep the meaning of these settings.
+
+PERFORM pyramid_create_table('pyramid_positions', $table$(
+    name text COLLATE "C" PRIMARY KEY,  -- The cursor of a push.
+    position text NOT NULL              -- STREAM_ID:EPOCH:OFFSET
+)$table$);
+
+-- Starts a push, and returns whether the handler must apply the push's records. If the result is false,
+-- the transaction can no longer write.
+-- `ticket` is the revision that the pusher needs, a dot, and a JSON object in Base64. In that object,
+-- `positions` maps each new position to a list of cursors, and each cursor is written without the
+-- `prefix` that all cursors share.
+CREATE OR REPLACE FUNCTION pyramid_begin(ticket text) RETURNS boolean
+LANGUAGE plpgsql AS $$
+DECLARE
+    needed_revision CONSTANT integer := substring(ticket FROM '^([0-9]{1,9})[.]');
+    push jsonb;
+    is_test boolean;
+    matched boolean := false;
+    stored text;
+    outcome text := 'outdated';
+BEGIN
+    IF needed_revision IS NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE =
+            'pyramid_begin needs the ticket of the push, which is the HTTP header Pyramid-Ticket or the gRPC field ticket';
+    END IF;
+    IF needed_revision <= pyramid_revision() THEN
+        push := convert_from(decode(split_part(ticket, '.', 2), 'base64'), 'UTF8');
+    END IF;
+    is_test := coalesce((push ->> 'is_test')::boolean, false);
+
+    IF NOT is_test THEN
+        IF current_setting('pyramid.outcome', true) <> '' THEN
+            PERFORM pyramid_end_shared_session();
+        END IF;
+        -- Refuse a transaction that has already written. That write would be committed even if the
+        -- position does not match.
+        IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
+            RAISE active_sql_transaction USING MESSAGE =
+                'call pyramid_begin before the first write of its transaction. In a test, use pyramid_test_ticket()';
+        END IF;
+    END IF;
+    -- Fail on a standby. The pusher's probes only read, so a handler that is connected to a standby
+    -- would otherwise seem healthy.
+    IF current_setting('transaction_read_only')::boolean THEN
+        RAISE read_only_sql_transaction USING MESSAGE = 'pyramid_begin needs a transaction that can write';
+    END IF;
+
+    IF push IS NOT NULL THEN
+        PERFORM pyramid_limit_transaction((push ->> 'timeout_ms')::bigint);
+        SELECT * INTO matched, stored FROM pyramid_store_positions(
+            (push ->> 'prefix') || (push ->> 'cursor'),
+            push ->> 'base',
+            (SELECT jsonb_object_agg((push ->> 'prefix') || suffix, key)
+             FROM jsonb_each(push -> 'positions'), jsonb_array_elements_text(value) AS suffix)
+        );
+        outcome := CASE WHEN matched THEN 'accepted ' || (push ->> 'next') ELSE concat_ws(' ', 'stored', stored) END;
+    END IF;
+
+    -- A rollback, also to a savepoint, undoes these settings together with the position.
+    PERFORM set_config('pyramid.outcome', outcome, true),
+            set_config('pyramid.matched_push', CASE WHEN matched THEN push::text ELSE '' END, true),
+            set_config('pyramid.begun_at', extract(epoch FROM statement_timestamp())::text, true),
+            set_config('pyramid.accepted_offset', '', true),
+            set_config('pyramid.must_not_write', CASE WHEN matched OR is_test THEN 'off' ELSE 'on' END, true);
+    -- Make the transaction read-only, so that a handler that ignores the result cannot apply the
+    -- records twice. A test ticket is exempt, because the test continues in the same transaction.
+    IF current_setting('pyramid.must_not_write') = 'on' THEN
+        PERFORM set_config('transaction_read_only', 'on', true);
+    END IF;
+    RETURN matched;
+END $$;
+
+-- Declares that all records are applied, which allows the commit. Returns the response to the push.
+CREATE OR REPLACE FUNCTION pyramid_finish() RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN pyramid_finish(before_offset => NULL);
+END $$;
+
+-- Like pyramid_finish(), but declares that only the records before `before_offset` are applied. The
+-- pusher sends the remaining records again.
+CREATE OR REPLACE FUNCTION pyramid_finish(before_offset bigint) RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+    push CONSTANT jsonb := nullif(current_setting('pyramid.matched_push', true), '');
+    next_offset CONSTANT numeric := split_part(push ->> 'next', ':', 3);
+    base_offset CONSTANT numeric := CASE WHEN (push ->> 'is_test')::boolean THEN '0' ELSE split_part(push ->> 'base', ':', 3) END;
+    accepted_offset CONSTANT text := coalesce(before_offset, next_offset);
+    new_position text;
+BEGIN
+    -- Require that pyramid_begin has run in an earlier statement of this transaction. Under autocommit,
+    -- one statement with both calls would commit the position without the records.
+    IF coalesce(current_setting('pyramid.begun_at', true), '') IN ('', extract(epoch FROM statement_timestamp())::text) THEN
+        RAISE no_active_sql_transaction USING MESSAGE =
+            'pyramid_finish needs an earlier pyramid_begin in the same transaction (sent separately, not as a batch). '
+            || 'Turn autocommit off. After a rollback or a commit, fail the push instead of continuing. '
+            || 'To ignore an error, use a savepoint';
+    END IF;
+
+    -- If the handler has released a savepoint around pyramid_begin, the transaction has become writable
+    -- again. Fail if the handler has written since then.
+    IF current_setting('pyramid.must_not_write') = 'on' THEN
+        IF pg_current_xact_id_if_assigned() IS NOT NULL AND NOT current_setting('transaction_read_only')::boolean THEN
+            RAISE read_only_sql_transaction USING MESSAGE = 'this transaction has written after pyramid_begin returned false';
+        END IF;
+        PERFORM set_config('transaction_read_only', 'on', true);
+    END IF;
+
+    -- Refuse a second call with another offset. Either offset could be the right one, and the wrong
+    -- offset would lose or repeat records.
+    IF push IS NOT NULL AND current_setting('pyramid.accepted_offset') NOT IN ('', accepted_offset) THEN
+        RAISE invalid_transaction_state USING MESSAGE =
+            'pyramid_finish was already called with another offset. Call it once, and return that result';
+    END IF;
+
+    IF before_offset <> next_offset THEN
+        IF before_offset NOT BETWEEN coalesce(base_offset, next_offset) AND next_offset THEN
+            RAISE invalid_parameter_value USING MESSAGE =
+                'pyramid_finish needs the offset of the first record that was not applied, but ' || before_offset
+                || ' is outside of this push';
+        END IF;
+        new_position := regexp_replace(push ->> 'next', '[0-9]+$', before_offset::text);
+        UPDATE pyramid_positions SET position = new_position WHERE name = (push ->> 'prefix') || (push ->> 'cursor');
+        PERFORM set_config('pyramid.outcome', 'accepted ' || new_position, true);
+    END IF;
+    PERFORM set_config('pyramid.is_unfinished', 'off', true), set_config('pyramid.accepted_offset', coalesce(accepted_offset, ''), true);
+    RETURN concat_ws(' ', 'pyramid', pyramid_revision(), current_setting('pyramid.outcome'));
+END $$;
+
+-- Returns a ticket for the application's own tests, which pyramid_begin accepts once. A push with this
+-- ticket may share a transaction with other pushes and with earlier writes. Such a push changes no
+-- position of a subscription.
+CREATE OR REPLACE FUNCTION pyramid_test_ticket() RETURNS text
+LANGUAGE plpgsql AS $$
+DECLARE
+    next CONSTANT text := '1:0:9007199254740000';
+    push CONSTANT jsonb := jsonb_build_object(
+        'prefix', 'test ' || gen_random_uuid(), 'cursor', '', 'next', next, 'positions', jsonb_build_object(next, ARRAY['']),
+        'timeout_ms', 3600000, 'is_test', true
+    );
+BEGIN
+    RETURN '1.' || replace(encode(convert_to(push::text, 'UTF8'), 'base64'), chr(10), '');
+END $$;
+
