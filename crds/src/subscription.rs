@@ -624,8 +624,7 @@ pub struct SubscriptionStatus {
     /// A Pod whose appends are failing, and why.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub append_error: Option<String>,
-    /// What works but should be changed, and how: an outdated revision of Pyramid's SQL in a handler's
-    /// PostgreSQL, or a parking stream that another Subscription shares.
+    /// What works but should be changed, and how: a parking stream that another Subscription shares.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The number of records that the application has not accepted yet, summed over all Streams.

@@ -29,7 +29,6 @@ use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::Connect;
-use pyramid_sql::SqlRevisions;
 use pyramid_sql::ticket::{self, SqlResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
@@ -62,8 +61,6 @@ pub struct Target {
     pub health_check: Option<HealthCheck>,
     /// The limits of the pushes.
     pub limits: PushLimits,
-    /// The revisions of Pyramid's SQL that the pusher expects in a handler's PostgreSQL.
-    pub sql_revisions: SqlRevisions,
 }
 
 /// A text is not a [`Target`].
@@ -82,7 +79,6 @@ impl Target {
             batch: false,
             health_check: None,
             limits: PushLimits::default(),
-            sql_revisions: SqlRevisions::BUILT_IN,
         }
     }
 
@@ -311,8 +307,6 @@ pub struct ApplicationClient {
     turns: Option<Arc<Semaphore>>,
     /// The Writer that has the positions, if the subscription is at-least-once.
     writer: Option<Client>,
-    /// The revision of Pyramid's SQL in the handler's last response, if it had one.
-    sql_revision: Arc<Mutex<Option<u32>>>,
 }
 
 #[derive(Clone, Debug)]
@@ -357,7 +351,6 @@ impl ApplicationClient {
             trial,
             turns,
             writer: None,
-            sql_revision: Arc::default(),
         })
     }
 
@@ -396,12 +389,6 @@ impl ApplicationClient {
     /// with a different database, so its position must be checked again.
     pub(crate) fn disconnects(&self) -> watch::Receiver<u64> {
         self.disconnects.clone()
-    }
-
-    /// Returns how to upgrade Pyramid's SQL in the handler's database, if that is outdated.
-    pub(crate) fn sql_warning(&self) -> Option<String> {
-        let installed = (*self.sql_revision.lock())?;
-        self.target.sql_revisions.warning(installed)
     }
 
     /// Returns the record limit of a push. JSON adds about 100 bytes to each record, so HTTP always
@@ -517,7 +504,7 @@ impl ApplicationClient {
         deadline: Duration,
     ) -> Result<EncodedPush<'_>, Error> {
         request.timeout_ms = timeout_ms(deadline);
-        let ticket = ticket::encode(&request, self.target.sql_revisions.needed);
+        let ticket = ticket::encode(&request);
         let ticket = ticket.ok_or(Error::Corrupt)?;
         Ok(match &self.transport {
             Transport::Grpc(client) => {
@@ -554,7 +541,7 @@ impl ApplicationClient {
         Ok(response)
     }
 
-    /// Returns the result that a response of `pyramid_finish` stands for, and notes its revision.
+    /// Returns the result that a response of `pyramid_finish` stands for.
     fn resolve_sql_response(&self, text: &str) -> Result<PushResult, Error> {
         let SqlResponse { revision, result } =
             ticket::parse_response(text).map_err(|advice| Error::Failed {
@@ -563,10 +550,9 @@ impl ApplicationClient {
                 message: truncate_reason(text.replace(char::is_control, " ")),
                 advice,
             })?;
-        *self.sql_revision.lock() = Some(revision);
         result.ok_or_else(|| Error::OutdatedSql {
             address: self.target.to_string(),
-            advice: self.target.sql_revisions.upgrade_advice(revision),
+            advice: pyramid_sql::upgrade_advice(revision),
         })
     }
 }

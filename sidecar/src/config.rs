@@ -8,7 +8,6 @@ use pyramid_protocol::limits::SHARDS_MAX;
 use pyramid_protocol::shard::is_subscription_name;
 use pyramid_runtime::net::is_loopback;
 use pyramid_runtime::{Entropy, SystemEntropy, duration};
-use pyramid_sql::SqlRevisions;
 
 use crate::application::{FixedHeaders, HealthCheck, InvalidHeaders, PushLimits, Target};
 use crate::health::Readiness;
@@ -143,10 +142,6 @@ pub struct Args {
 
     #[command(flatten)]
     outbox: outbox::Args,
-
-    /// Expect other revisions of Pyramid's SQL, as a pusher of another version would. Only for tests.
-    #[arg(long, hide = true, value_name = "NEEDED,LATEST")]
-    test_sql_revisions: Option<SqlRevisions>,
 }
 
 /// The validated settings of a pusher.
@@ -264,7 +259,6 @@ impl TryFrom<Args> for Config {
         };
         let headers = args.headers_dir.as_deref().map(FixedHeaders::read);
         let headers = headers.transpose()?.unwrap_or_default();
-        let sql_revisions = args.test_sql_revisions.unwrap_or(SqlRevisions::BUILT_IN);
         let outbox = args.outbox.to_config()?;
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
@@ -273,7 +267,6 @@ impl TryFrom<Args> for Config {
             let target = &mut subscription.application;
             target.headers = headers.clone();
             target.batch = args.batch;
-            target.sql_revisions = sql_revisions;
             if let Some(path) = &args.health_path {
                 let check = HealthCheck::new(&target.address, path, &[])
                     .ok_or_else(|| Error::HealthPath { path: path.clone() })?;
@@ -295,10 +288,7 @@ impl TryFrom<Args> for Config {
             pod: args.pod_name.unwrap_or_else(random_pod_name),
             local: Some(args.local_listen),
             kafka: args.kafka,
-            outbox: outbox.map(|it| outbox::Config {
-                sql_revisions,
-                ..it
-            }),
+            outbox,
             ops: Some(args.ops_listen),
             readiness: args.readiness,
             store_dir: args.store_dir,

@@ -8,7 +8,6 @@ pub use pyramid_outbox::Config;
 use pyramid_outbox::STREAMS_MAX;
 use pyramid_outbox::connection::Source;
 use pyramid_protocol::StreamName;
-use pyramid_sql::SqlRevisions;
 
 /// The heading in `--help`.
 const HEADING: &str = "Outbox options";
@@ -87,7 +86,6 @@ impl Args {
         Ok(Some(Config {
             streams,
             source,
-            sql_revisions: SqlRevisions::BUILT_IN,
             lets_database_be_dropped: false,
         }))
     }
@@ -135,7 +133,6 @@ mod tests {
     #[test]
     fn streams_are_listed_once_by_their_names() {
         let expected = Config {
-            sql_revisions: SqlRevisions::BUILT_IN,
             lets_database_be_dropped: false,
             streams: vec!["b".parse().unwrap(), "shop/a".parse().unwrap()],
             source: Source::Directory("db".into()),

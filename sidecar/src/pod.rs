@@ -27,7 +27,6 @@ use pyramid_protocol::bootstrap::{
 use pyramid_protocol::{SpiffeId, StreamName};
 use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
-use pyramid_sql::SqlRevisions;
 use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_tls::Tls;
 use tokio::sync::{oneshot, watch};
@@ -363,7 +362,6 @@ impl UpstreamPool {
             batch: route.batch,
             health_check,
             limits: route.limits,
-            sql_revisions: SqlRevisions::BUILT_IN,
         }
     }
 

@@ -146,7 +146,6 @@ impl SubscriptionTask {
             pod: self.pod.clone(),
             assignment,
             erasures: erasures.clone(),
-            application: application.clone(),
             application_health: application_health.clone(),
         };
         let shared = WorkerContext {

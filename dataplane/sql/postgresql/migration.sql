@@ -70,13 +70,6 @@ IF to_regprocedure(own_schema || '.pyramid_revision()') IS NOT NULL THEN
         END IF;
         RAISE serialization_failure USING MESSAGE = 'an older migration of Pyramid has just committed. Apply this file again';
     END IF;
-ELSIF coalesce(
-    to_regprocedure(own_schema || '.pyramid_advance(text, text, jsonb)'),
-    to_regprocedure(own_schema || '.pyramid_publish(text, text)')
-) IS NOT NULL THEN
-    RAISE object_not_in_prerequisite_state USING MESSAGE =
-        'this database has SQL of Pyramid from before revision 1, which cannot be upgraded. To remove that SQL '
-        || 'and keep the positions, follow "Replace SQL without a revision" in docs/guides/upgrade.md';
 END IF;
 
 -- Detect that pyramid_positions was dropped. The functions outlive a DROP TABLE, so they prove that the

@@ -10,4 +10,4 @@ mod revision;
 pub mod ticket;
 
 pub use migration::{Database, migration};
-pub use revision::SqlRevisions;
+pub use revision::{REVISION, upgrade_advice};

@@ -1,6 +1,6 @@
 //! Assembles the text that `pyramid sql` prints.
 
-use crate::SqlRevisions;
+use crate::REVISION;
 
 /// A database for which Pyramid has SQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ fn postgresql() -> String {
     for (path, part) in PARTS {
         sql = sql.replace(&format!("-- include: {path}\n"), part);
     }
-    sql.replace("@revision@", &SqlRevisions::BUILT_IN.latest.to_string())
+    sql.replace("@revision@", &REVISION.to_string())
 }
 
 #[cfg(test)]

@@ -13,6 +13,8 @@ use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::{Position, PositionToken};
 use serde::Serialize;
 
+use crate::REVISION;
+
 /// The start of each response.
 const RESPONSE_PREFIX: &str = "pyramid ";
 
@@ -41,10 +43,9 @@ struct Ticket<'a> {
     timeout_ms: u32,
 }
 
-/// Returns the ticket of a push for a pusher that needs this revision, or `None` if a position is
-/// invalid.
+/// Returns the ticket of a push, or `None` if a position is invalid.
 #[must_use]
-pub fn encode(push: &pb::PushRequest, needed_revision: u32) -> Option<String> {
+pub fn encode(push: &pb::PushRequest) -> Option<String> {
     let token = |at: pb::Position| Position::try_from(at).ok().map(PositionToken);
     let cursors = push.positions.keys();
     let prefix = cursors.fold(push.cursor.as_str(), |it, other| common_prefix(it, other));
@@ -65,7 +66,7 @@ pub fn encode(push: &pb::PushRequest, needed_revision: u32) -> Option<String> {
         timeout_ms: push.timeout_ms,
     };
     let encoded = BASE64_STANDARD.encode(serde_json::to_vec(&ticket).ok()?);
-    Some(format!("{needed_revision}.{encoded}"))
+    Some(format!("{REVISION}.{encoded}"))
 }
 
 fn common_prefix<'a>(text: &'a str, other: &str) -> &'a str {
@@ -150,8 +151,8 @@ mod tests {
             timeout_ms: 30_000,
             ..pb::PushRequest::default()
         };
-        let ticket = encode(&push, 5).unwrap();
-        let json = BASE64_STANDARD.decode(ticket.strip_prefix("5.").unwrap());
+        let ticket = encode(&push).unwrap();
+        let json = BASE64_STANDARD.decode(ticket.strip_prefix(&format!("{REVISION}.")).unwrap());
         assert_eq!(
             serde_json::from_slice::<Value>(&json.unwrap()).unwrap(),
             json!({
@@ -181,7 +182,7 @@ mod tests {
             timeout_ms: u32::MAX,
             ..pb::PushRequest::default()
         };
-        let ticket = encode(&push, u32::MAX).unwrap();
+        let ticket = encode(&push).unwrap();
         assert!(ticket.len() <= TICKET_BYTES_MAX, "{}", ticket.len());
         assert!(ticket.bytes().all(|it| it.is_ascii_graphic()));
     }

@@ -126,9 +126,9 @@ class PostgreSQLForm(Form, TestCase):
         [matched] = connection.execute("SELECT pyramid_begin(%s)", [ticket(cursor, base, positions, connection.timeout_ms)]).fetchone()
         [response] = connection.execute(FINISH).fetchone()
         if matched:
-            self.assertRegex(response, "^pyramid 1 accepted ")
+            self.assertRegex(response, "^pyramid 2 accepted ")
             return True, base
-        return False, re.fullmatch("pyramid 1 stored ?(.*)", response)[1] or None
+        return False, re.fullmatch("pyramid 2 stored ?(.*)", response)[1] or None
 
     def end_oldest_transaction(self, postgresql, _mysql):
         self.assertTrue(self.db.value("SELECT pg_terminate_backend(%s)", [self.db.query(postgresql)[0][0]]))
@@ -419,10 +419,10 @@ class EarlyCommits(PostgreSQLCase):
             (BEGIN_RECORDS, "0", "accepted 7:1:0", "7:1:0"),
             (BEGIN_CHECK, "", "accepted 7:0:0", "7:0:0"),
             (BEGIN_PROBE, "5", "stored 7:0:0", "7:0:0"),
-            ("SELECT pyramid_begin('2.any later format')", "", "outdated", "7:0:0"),
+            ("SELECT pyramid_begin('3.any later format')", "", "outdated", "7:0:0"),
         ]:
             self.reset()
-            self.assertEqual(self.handle(begin, f"SELECT pyramid_finish({offset})"), f"pyramid 1 {outcome}")
+            self.assertEqual(self.handle(begin, f"SELECT pyramid_finish({offset})"), f"pyramid 2 {outcome}")
             self.assertEqual(positions_of(self.db), {"s:a": stored})
 
     def test_second_push_in_a_transaction_ends_the_session(self):

@@ -805,7 +805,7 @@ spec:
                 description: The name of that Pod.
                 type: string
               warning:
-                description: "What works but should be changed, and how: an outdated revision of Pyramid's SQL in a handler's PostgreSQL, or a parking stream that another Subscription shares."
+                description: "What works but should be changed, and how: a parking stream that another Subscription shares."
                 type: string
             type: object
         required:

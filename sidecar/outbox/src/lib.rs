@@ -37,7 +37,6 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use pyramid_protocol::StreamName;
 use pyramid_runtime::Budget;
-use pyramid_sql::SqlRevisions;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -73,8 +72,6 @@ pub struct Config {
     pub streams: Vec<StreamName>,
     /// The database.
     pub source: Source,
-    /// The revisions of Pyramid's SQL that the pusher expects in the database.
-    pub sql_revisions: SqlRevisions,
     /// Whether the pusher disconnects when a session drops or copies the database, as tests do.
     pub lets_database_be_dropped: bool,
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_sql::SqlRevisions;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -235,7 +234,6 @@ pub(crate) struct Poller<'a> {
     database: &'a Database,
     status: &'a Status,
     stop: &'a CancellationToken,
-    sql_revisions: SqlRevisions,
     lets_database_be_dropped: bool,
     /// The name of this pusher in the database.
     name: String,
@@ -291,7 +289,6 @@ impl<'a> Poller<'a> {
             database: &shared.database,
             status: &shared.status,
             stop: &shared.stop,
-            sql_revisions: config.sql_revisions,
             lets_database_be_dropped: config.lets_database_be_dropped,
             name: format!("{:016x}", shared.instance),
             streams,
@@ -441,7 +438,10 @@ impl<'a> Poller<'a> {
             return Ok(());
         }
         let poll = self.database.poll(&arguments, with_backlog).await?;
-        self.check_revision(poll.revision)?;
+        if poll.revision < pyramid_sql::REVISION {
+            let advice = pyramid_sql::upgrade_advice(poll.revision);
+            return Err(Problem::new(NOT_INSTALLED, advice));
+        }
         self.check_identity(&poll);
         let streams = (self.streams.iter_mut().zip(due)).filter(|(_, is_due)| *is_due);
         for ((stream, _), polled) in streams.zip(&poll.streams) {
@@ -480,17 +480,6 @@ impl<'a> Poller<'a> {
             self.database.claim(&searching, name, name).await?;
         }
         Ok(false)
-    }
-
-    /// Reports an outdated revision, and fails if it is too old for this pusher.
-    fn check_revision(&self, revision: u32) -> Result<(), Problem> {
-        let revisions = self.sql_revisions;
-        self.status.set_sql_warning(revisions.warning(revision));
-        if revision < revisions.needed {
-            let advice = revisions.upgrade_advice(revision);
-            return Err(Problem::new(NOT_INSTALLED, advice));
-        }
-        Ok(())
     }
 
     fn check_identity(&mut self, poll: &Poll) {

@@ -38,7 +38,6 @@ struct StatusInner {
     /// The cursors of the [streams without a sender](Status::streams_without_sender), as far as
     /// they are known.
     other_cursors: BTreeMap<String, String>,
-    sql_warning: Option<String>,
     is_stopping: bool,
     /// The time until which the pusher counts as throttled.
     throttled_until: Option<Instant>,
@@ -288,7 +287,6 @@ impl Status {
             unserved_backlog: unserved.map(|(_, backlog)| backlog),
             uncounted_place: (database_backlog.and_then(|it| it.uncounted_place.clone()))
                 .unwrap_or_default(),
-            is_sql_outdated: reports.sql_warning.is_some(),
             ..pb::ReportOutboxRequest::default()
         })
     }
@@ -357,18 +355,6 @@ impl Status {
 
     pub(crate) fn set_throttled_until(&self, until: Instant) {
         self.0.lock().throttled_until = Some(until);
-    }
-
-    /// Stores the warning about the SQL's revision, and logs the warning if it has changed.
-    pub(crate) fn set_sql_warning(&self, warning: Option<String>) {
-        let mut reports = self.0.lock();
-        if let Some(advice) = warning
-            .as_deref()
-            .filter(|_| reports.sql_warning != warning)
-        {
-            tracing::warn!(advice, "the SQL of the outbox is outdated");
-        }
-        reports.sql_warning = warning;
     }
 
     pub(crate) fn set_stopping(&self) {

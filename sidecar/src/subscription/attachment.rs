@@ -18,7 +18,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::application::ApplicationClient;
 use crate::delivery::application_health::HealthMonitor;
 use crate::delivery::settings::ReceivedAssignment;
 use crate::read::erasures::{self, KnownErasures};
@@ -48,7 +47,6 @@ pub(crate) struct AttachmentTask {
     /// unreachable.
     pub(crate) assignment: watch::Sender<Option<ReceivedAssignment>>,
     pub(crate) erasures: KnownErasures,
-    pub(crate) application: ApplicationClient,
     pub(crate) application_health: HealthMonitor,
 }
 
@@ -333,11 +331,11 @@ impl AttachmentTask {
             streams,
             health: self.application_health.health().into(),
             append_error,
-            sql_warning: self.application.sql_warning().unwrap_or_default(),
             probe_error: probe_error
                 .map(|it| format!("not ready, because {it}; see the pusher's log"))
                 .unwrap_or_default(),
             has_accepted_records: self.application_health.has_accepted_records(),
+            ..pb::AttachReport::default()
         }));
         permit.send(pb::AttachRequest { message });
         Some(version)

@@ -16,7 +16,6 @@ async fn missing_database_is_reported_and_stops_nothing() {
     let secret = tempfile::tempdir().unwrap();
     let config = Config {
         outbox: Some(outbox::Config {
-            sql_revisions: pyramid_sql::SqlRevisions::BUILT_IN,
             lets_database_be_dropped: false,
             streams: vec!["a".parse().unwrap()],
             source: Source::Directory(secret.path().to_owned()),

@@ -59,7 +59,6 @@ impl Outbox<'_> {
             self.unserved_finding(),
             self.loss_finding(),
             self.unknown_finding(),
-            self.sql_finding(),
         ];
         let findings = findings.into_iter().flatten();
         let (mut words, advice): (Vec<_>, Vec<_>) =
@@ -243,15 +242,6 @@ impl Outbox<'_> {
         };
         let summary = "rows unknown".to_owned();
         Some(Finding { summary, advice })
-    }
-
-    fn sql_finding(&self) -> Option<Finding> {
-        self.report?.0.is_sql_outdated.then(|| Finding {
-            summary: "SQL outdated".to_owned(),
-            advice: "The database has an older revision of Pyramid's SQL; see \
-                     docs/guides/upgrade.md#upgrade-the-sql."
-                .to_owned(),
-        })
     }
 }
 

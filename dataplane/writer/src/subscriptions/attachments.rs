@@ -119,7 +119,6 @@ impl Attachments {
             health: ApplicationHealth::Unspecified,
             has_accepted_records: false,
             append_error: String::new(),
-            sql_warning: String::new(),
             probe_error: String::new(),
             last_message_at: Instant::now(),
         };

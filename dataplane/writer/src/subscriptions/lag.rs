@@ -435,11 +435,7 @@ impl<'a> SubscriptionLag<'a> {
     }
 
     fn warning(&self) -> String {
-        let outdated =
-            Some(self.first_pod_message(|it| &it.sql_warning)).filter(|it| !it.is_empty());
-        let shared = parking::warning(&self.snapshot.state, &self.subscription.name);
-        let warnings: Vec<_> = outdated.into_iter().chain(shared).collect();
-        warnings.join("; ")
+        parking::warning(&self.snapshot.state, &self.subscription.name).unwrap_or_default()
     }
 
     /// Returns the first message that is not empty, with the name of its Pod.

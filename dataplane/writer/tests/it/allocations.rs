@@ -452,7 +452,7 @@ fn attached_pushers_retain_little_more_than_their_charge() {
     let report = pb::AttachReport {
         streams: streams.collect(),
         append_error: longest(0),
-        sql_warning: longest(0),
+        probe_error: longest(0),
         ..Default::default()
     };
     let report = delimited(2, &report.encode_to_vec());

@@ -156,13 +156,12 @@ impl AttachedCall {
         let Pusher {
             hello,
             append_error,
-            sql_warning,
             probe_error,
             ..
         } = &self.pusher;
         let names =
             hello.subscription.len() + hello.version.len() + hello.pod.len() + self.pod.0.len();
-        let texts = append_error.len() + sql_warning.len() + probe_error.len();
+        let texts = append_error.len() + probe_error.len();
         CALL_BYTES + 2 * names + texts + self.reports_bytes.max(reports_bytes_min)
     }
 }
@@ -362,7 +361,6 @@ impl Group {
         pusher.has_accepted_records = report.has_accepted_records;
         pusher.append_error = truncate(&report.append_error, REPORT_TEXT_BYTES_MAX).to_owned();
         pusher.probe_error = truncate(&report.probe_error, REPORT_TEXT_BYTES_MAX).to_owned();
-        pusher.sql_warning = truncate(&report.sql_warning, REPORT_TEXT_BYTES_MAX).to_owned();
         call.has_reported = true;
         for stream in &report.streams {
             if let Some(cursor) = call.store(stream) {

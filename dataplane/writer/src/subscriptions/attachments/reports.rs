@@ -43,8 +43,6 @@ pub(crate) struct Pusher {
     pub(crate) has_accepted_records: bool,
     /// The reason why appends through the pusher are failing, or an empty string.
     pub(crate) append_error: String,
-    /// How to upgrade the outdated SQL in the Pod's database, or an empty string.
-    pub(crate) sql_warning: String,
     /// Why the handler keeps the Pod from becoming ready, or empty.
     pub(crate) probe_error: String,
     /// When the pusher last sent a message.

@@ -134,7 +134,6 @@ fn long_texts_are_copied_up_to_a_char_boundary() {
     let mut report = report_on("a", PushState::Retrying);
     report.streams[0].message.clone_from(&long);
     report.append_error.clone_from(&long);
-    report.sql_warning.clone_from(&long);
     report.probe_error.clone_from(&long);
     attached.report(&report).unwrap();
     assert!(leader.charged_bytes() > before + REPORT_TEXT_BYTES_MAX);
@@ -143,7 +142,6 @@ fn long_texts_are_copied_up_to_a_char_boundary() {
     for (kept, bytes_max) in [
         (&pusher.reports["a"].message, REPORT_TEXT_BYTES_MAX),
         (&pusher.append_error, REPORT_TEXT_BYTES_MAX),
-        (&pusher.sql_warning, REPORT_TEXT_BYTES_MAX),
         (&pusher.probe_error, REPORT_TEXT_BYTES_MAX),
         (&pusher.hello.pod, NAME_BYTES_MAX),
     ] {
@@ -168,7 +166,6 @@ async fn pusher_is_listed_while_it_is_attached() {
         health: ApplicationHealth::Healthy,
         has_accepted_records: false,
         append_error: String::new(),
-        sql_warning: String::new(),
         probe_error: String::new(),
         last_message_at: Instant::now(),
     };

@@ -142,7 +142,6 @@ fn pusher(name: &str, pod: &str, reports: impl IntoIterator<Item = pb::StreamRep
         health: pb::ApplicationHealth::Unspecified,
         has_accepted_records: false,
         append_error: String::new(),
-        sql_warning: String::new(),
         probe_error: String::new(),
         last_message_at: Instant::now(),
     }
