@@ -202,6 +202,7 @@ class PostgreSQL:
         return data
 
     def start(self, data):
+        Path(os.environ["POSTGRESQL_STARTED"]).touch()  # `run.py` repeats only such tests with the next version.
         self.data = data
         self.process = self.test.start(program("postgres"), "-D", data, "-h", HOST, "-p", str(self.port), "-k", "", user=SERVER_USER)
         self.test.addCleanup(self.crash)
