@@ -28,8 +28,8 @@ include e2e/tools/tools.mk
 include e2e/tools/release/release.mk
 
 .DEFAULT_GOAL := help
-.PHONY: help demo-programs build-with-demo demo demo-ha check fmt lint rustdoc audit docs reference build programs images test-images \
-	examples examples-all generate test test-slow test-sim test-smoke test-crates test-servers test-cli test-processes \
+.PHONY: help demo-programs build-with-demo demo demo-ha check fmt lint lint-scripts rustdoc audit docs reference build programs images test-images \
+	examples examples-all generate test test-slow test-sim test-smoke test-sql test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
 	valgrind bench-load bench bench-publish bench-instructions bench-kafka-port bench-failover bench-handover bench-history bench-soak bench-operator
@@ -60,7 +60,7 @@ check: ## after each change: check the format, and run the affected unit and cra
 	[ -z "$$format" ] || echo "$$format" >&2; \
 	exit $$code
 
-lint: tools docs $(PYTHON) ## before you push: run Clippy, and check compatibility, documentation, workflows and dependencies
+lint: tools docs lint-scripts $(PYTHON) ## before you push: run the linters, and check compatibility, documentation, workflows and dependencies
 	.tools/buf lint dataplane/protocol/proto
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/check.py
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/test_check.py
@@ -101,6 +101,13 @@ cluster-test: cluster-tools test-images $(PYTHON) ## after a change to the opera
 
 fmt: ## format the code
 	$(CARGO) fmt --all
+
+# conda-forge's tsc finds its files through CONDA_PREFIX.
+lint-scripts: WITH_LINTERS = CONDA_PREFIX=$(LINTERS) PATH="$(LINTERS)/bin:$(CONDA)/bin:$$PATH" $(PYTHON)/bin/python -B
+lint-scripts: tools $(LINTERS)/installed $(PYTHON) ## the part of `make lint` that runs ruff, mypy, go vet, biome and tsc
+	$(require_go)
+	$(WITH_LINTERS) e2e/tools/lint/check.py
+	$(WITH_LINTERS) e2e/tools/lint/test_check.py
 
 rustdoc: ## check the API documentation, including that of private items
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items --locked $(SHARE_TEST_BUILD)
@@ -200,10 +207,12 @@ test-slow: ## run the Writer's slow tests, which `make check` leaves out
 test-sim: ## run the simulation of `make test`, with a quarter of its ordinary seeds
 	SEEDS=10 $(TEST) --test sim
 
-test-smoke: build-with-demo examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt and a failover of PostgreSQL
+test-smoke: build-with-demo examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt
 	$(REFERENCE) --check
 	e2e/tools/run-listed.sh e2e/tests/smoke.txt $(TEST) --test api --test command --test process --test s3
-	$(DATABASE_TESTS) PromotionsWithoutPooler.test_one_pusher_outlasts CommitOrder.test_update_after_the_call Upgrades.test_released_sql
+
+test-sql: build examples ## run the tests on real databases, except those in e2e/tests/databases/slow.txt; TESTS=NAME selects some
+	$(DATABASE_TESTS) --skip-slow $(TESTS)
 
 test-crates:
 	$(TEST) $(UNIT_TESTS) --test it --test repo --test sim
@@ -285,8 +294,9 @@ kafka-test: $(if $(BIN),,build) $(PYTHON) $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM) $(
 # MYSQL=DIRECTORY uses the installation of MySQL in that directory instead of MariaDB.
 DATABASE_TESTS = PATH="$(abspath $(TARGET))/debug:$$PATH" PYTHONPATH=$(CURDIR)/e2e/tests/http MYSQL=$(abspath $(MYSQL)) \
 	$(PYTHON)/bin/python -B e2e/tests/databases/run.py
-databases-test: build examples-all migration-tools ## test the outbox, the samples and the recipes on real databases, under faults; TESTS="java outbox" selects tests
-	$(DATABASE_TESTS) $(TESTS)
+# PG_BIN=DIRECTORY uses the programs of PostgreSQL in that directory instead of those from conda-forge.
+databases-test: build examples-all migration-tools $(if $(PG_BIN),,$(POSTGRESQL:%=%/installed)) ## run all tests on real databases, with the oldest and the newest PostgreSQL; TESTS="java outbox" and POSTGRESQL_VERSIONS=16 select
+	PG_BIN=$(or $(PG_BIN),$(subst $(space),:,$(POSTGRESQL:%=%/bin))) $(DATABASE_TESTS) $(TESTS)
 
 ##@ Kubernetes on this machine (needs Linux and root)
 

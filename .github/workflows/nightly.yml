@@ -39,7 +39,7 @@ jobs:
           - {id: stores, command: make stores-test, minutes: 60, tools: true}
           - {id: clients, command: make clients-test, minutes: 60, tools: true, root: true}
           - {id: kafka, command: make kafka-test, minutes: 60, tools: true, root: true}
-          - {id: databases, command: make databases-test, minutes: 90, tools: true, root: true}
+          - {id: databases, command: make databases-test, minutes: 180, tools: true, root: true}
           # Each run has its own 10,000 seeds to choose from, and a rerun repeats them.
           - {id: sim, command: "make sim FROM=${{ github.run_number }}0001", minutes: 240}
           - {id: fuzz, command: make fuzz, minutes: 75}
@@ -94,11 +94,11 @@ jobs:
       - name: Install ClickHouse
         if: matrix.id == 'clients'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends clickhouse-server
-      - name: Install the databases, Rails and Laravel
+      - name: Install PgBouncer, MariaDB, Rails and Laravel
         if: matrix.id == 'databases'
         run: >-
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
-          postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables jq
+          pgbouncer mariadb-server-core mariadb-client iproute2 nftables openssl jq
           ruby-rails ruby-pg puma php-cli php-pgsql php-laravel-framework
       - name: Install Chromium, HAProxy and SQLite
         if: matrix.id == 'test'

@@ -33,6 +33,8 @@ NATS_VERSION := 2.15.1
 NODE_POSTGRES_VERSION := 8.23.1
 # Later versions download their schema engine from Prisma's own server. This one has it as WebAssembly.
 PRISMA_VERSION := 6.19.3
+# The oldest and the newest version that the manual names. `make databases-test` runs with each.
+POSTGRESQL_VERSIONS := 13 18
 PROMETHEUS_MODULE_VERSION := 0.316.0
 TS_PROTO_VERSION := 2.23.11
 SYFT_VERSION := 1.44.0
@@ -46,6 +48,8 @@ REQUIREMENTS := docs/examples/orders-python/requirements.txt docs/examples/chunk
 CONDA := $(PYRAMID_TOOLS)/conda-$(call checksum,e2e/tools/environment.yml)
 DOCS_TOOLS := $(PYRAMID_TOOLS)/docs-$(call checksum,e2e/tools/docs.yml)
 HELM3 := $(PYRAMID_TOOLS)/helm3-$(call checksum,e2e/tools/helm3.yml)
+LINTERS := $(PYRAMID_TOOLS)/linters-$(call checksum,e2e/tools/linters.yml)
+POSTGRESQL := $(POSTGRESQL_VERSIONS:%=$(PYRAMID_TOOLS)/postgresql-%)
 NODEJS := $(PYRAMID_TOOLS)/nodejs-$(call checksum,e2e/tools/nodejs.yml)
 ETCD := $(PYRAMID_TOOLS)/etcd-$(call checksum,e2e/tools/etcd/*)/etcd
 BENTHOS := $(PYRAMID_TOOLS)/benthos-$(call checksum,e2e/tools/benthos/*)/benthos
@@ -81,6 +85,7 @@ require_go = $(call require,go,install Go 1.26 from https://go.dev/doc/install)
 require_maven = $(call require,mvn,install Maven and Java 17 or later (on Debian: apt-get install maven))
 cross_build = PATH="$(ZIGBUILD)/bin:$$PATH" $(CARGO) zigbuild
 comma := ,
+space := $() $()
 GO_FLAGS := -trimpath -ldflags "-s -w"
 
 .PHONY: tools api-tools cluster-tools cluster-packages migration-tools monitoring-tools stores-tools
@@ -126,8 +131,9 @@ $(CONDA)/installed: ENVIRONMENT := environment.yml
 $(STORES)/installed: ENVIRONMENT := stores.yml
 $(DOCS_TOOLS)/installed: ENVIRONMENT := docs.yml
 $(HELM3)/installed: ENVIRONMENT := helm3.yml
+$(LINTERS)/installed: ENVIRONMENT := linters.yml
 $(NODEJS)/installed: ENVIRONMENT := nodejs.yml
-$(CONDA)/installed $(STORES)/installed $(DOCS_TOOLS)/installed $(HELM3)/installed $(NODEJS)/installed:
+$(CONDA)/installed $(STORES)/installed $(DOCS_TOOLS)/installed $(HELM3)/installed $(LINTERS)/installed $(NODEJS)/installed:
 	$(call require,micromamba,the tools come from conda-forge. Install micromamba$(comma) a single program \
 		(brew install micromamba$(comma) or see https://mamba.readthedocs.io). make demo and make check do not need it)
 	rm -rf $(@D)
@@ -140,6 +146,12 @@ $(SYFT)/installed:
 	$(call require,micromamba,syft comes from conda-forge. See https://mamba.readthedocs.io)
 	rm -rf $(SYFT)
 	micromamba create --yes --quiet --override-channels --channel conda-forge --prefix $(SYFT) syft=$(SYFT_VERSION)
+	touch $@
+
+$(PYRAMID_TOOLS)/postgresql-%/installed:
+	$(call require,micromamba,PostgreSQL comes from conda-forge. See https://mamba.readthedocs.io)
+	rm -rf $(@D)
+	micromamba create --yes --quiet --override-channels --channel conda-forge --prefix $(@D) postgresql=$*
 	touch $@
 
 $(ETCD): PACKAGE := go.etcd.io/etcd/server/v3
