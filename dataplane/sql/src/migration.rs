@@ -20,21 +20,31 @@ macro_rules! parts {
     };
 }
 
-/// The files that `migration.sql` includes, each with a line `-- include: PATH`.
+/// The files that `migration.sql` and its parts include, each with a line `-- include: PATH`.
 const PARTS: &[(&str, &str)] = parts![
-    "positions/api.sql",
-    "positions/locks.sql",
-    "positions/guard.sql",
-    "outbox/tables.sql",
-    "outbox/publish.sql",
-    "outbox/triggers.sql",
-    "outbox/identity.sql",
-    "outbox/chain.sql",
+    "api.sql",
+    "check_schema.sql",
+    "grant.sql",
+    "install/checks.sql",
+    "install/create_table.sql",
+    "install/digest.sql",
+    "install/function_settings.sql",
+    "install/privileges.sql",
     "outbox/batches.sql",
+    "outbox/catch_up.sql",
+    "outbox/chain.sql",
     "outbox/expire.sql",
+    "outbox/identity.sql",
     "outbox/poll.sql",
+    "outbox/publish.sql",
     "outbox/repair.sql",
-    "outbox/settings.sql",
+    "outbox/tables.sql",
+    "outbox/triggers.sql",
+    "outbox/upgrade.sql",
+    "positions/guard.sql",
+    "positions/locks.sql",
+    "positions/push.sql",
+    "schema.sql",
 ];
 
 /// Returns the migration for a database. The migration for PostgreSQL is one statement, so that all of
@@ -42,18 +52,21 @@ const PARTS: &[(&str, &str)] = parts![
 #[must_use]
 pub fn migration(database: Database) -> String {
     match database {
-        Database::Postgresql => postgresql(),
+        Database::Postgresql => expand(include_str!("../postgresql/migration.sql"))
+            .replace("@revision@", &REVISION.to_string()),
         Database::Mysql => include_str!("../mysql.sql").to_owned(),
         Database::Sqlite => include_str!("../sqlite.sql").to_owned(),
     }
 }
 
-fn postgresql() -> String {
-    let mut sql = include_str!("../postgresql/migration.sql").to_owned();
-    for (path, part) in PARTS {
-        sql = sql.replace(&format!("-- include: {path}\n"), part);
-    }
-    sql.replace("@revision@", &REVISION.to_string())
+/// Replaces each line that includes a part with the text of that part.
+fn expand(text: &str) -> String {
+    let expand_line = |line: &str| {
+        let included = line.trim_end().strip_prefix("-- include: ");
+        let part = PARTS.iter().find(|(path, _)| Some(*path) == included);
+        part.map_or_else(|| line.to_owned(), |(_, part)| expand(part))
+    };
+    text.split_inclusive('\n').map(expand_line).collect()
 }
 
 #[cfg(test)]
@@ -61,11 +74,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn migration_has_each_part_once() {
+    fn migration_has_every_part_and_the_revision() {
         let sql = migration(Database::Postgresql);
         for (path, part) in PARTS {
-            assert_eq!(sql.matches(part).count(), 1, "{path}");
+            let part = expand(part).replace("@revision@", &REVISION.to_string());
+            assert!(sql.contains(&part), "{path}");
         }
         assert!(!sql.contains("-- include"));
+        assert!(sql.contains(&format!("own_revision CONSTANT integer := {REVISION};")));
     }
 }

@@ -1,3 +1,48 @@
+-- The chain of a stream's batches, and the rows that wait for a batch. The pusher calls each function as a
+-- transaction of its own, so no lock is held while the server waits for the network.
+
+-- Locks a stream's row and returns it, so that only one transaction at a time changes the stream's
+-- chain. If the server has changed since the last call, the function also records the new server.
+-- The application's inserts never wait for this lock. Unlike an advisory lock, it can only be taken by
+-- a role that may update the table.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_lock(stream_name text) RETURNS @schema@.pyramid_outbox_streams
+LANGUAGE plpgsql AS $$
+DECLARE
+    this_server CONSTANT text := @schema@.pyramid_outbox_server();
+    chain @schema@.pyramid_outbox_streams;
+BEGIN
+    -- At a higher isolation level, the caller would not see the changes of the lock's previous holder.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        RAISE invalid_transaction_state USING MESSAGE = 'the outbox needs the isolation level read committed';
+    END IF;
+    -- The lock below writes WAL, so the commit waits until all that this transaction has seen is durable, on the
+    -- synchronous standby too. No setting of the role may weaken that, or hide the warning of a cancelled wait.
+    PERFORM set_config('client_min_messages', 'warning', true),
+        set_config('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true);
+    LOOP
+        SELECT * INTO chain FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name FOR UPDATE;
+        EXIT WHEN FOUND;
+        INSERT INTO @schema@.pyramid_outbox_streams (stream) VALUES (stream_name) ON CONFLICT DO NOTHING;
+    END LOOP;
+    IF chain.server IS DISTINCT FROM this_server THEN
+        UPDATE @schema@.pyramid_outbox_streams
+        SET server = this_server, inherited_number_max = NULL, server_since = (
+            -- All streams of a server get the same server_since. If two databases share an identity,
+            -- the same database then stops for all streams.
+            SELECT coalesce(min(server_since) FILTER (WHERE server = this_server), greatest(
+                -- If two standbys are both promoted, the random part gives them different values.
+                max(server_since) + 1 + floor(random() * 100)::bigint,
+                -- After a mere restart, use the server's start time. A quiet outbox notices a restart
+                -- late, and would otherwise seem newer than a clone that was made since the restart.
+                (1000 * date_part('epoch', CASE WHEN bool_or(split_part(server, ' ', 1) = split_part(this_server, ' ', 1))
+                    THEN pg_postmaster_start_time() ELSE clock_timestamp() END))::bigint
+            )) FROM @schema@.pyramid_outbox_streams
+        )
+        WHERE stream = stream_name RETURNING * INTO chain;
+    END IF;
+    RETURN chain;
+END $$;
+
 -- Returns the number of a batch, or NULL if the chain lacks the batch. An empty name stands for a
 -- missing cursor, and so for the batch start_number.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_number(stream_name text, batch_name text) RETURNS bigint
@@ -112,4 +157,3 @@ BEGIN
         PERFORM @schema@.pyramid_outbox_cut(stream_name, base);
     END IF;
 END $$;
-

@@ -65,4 +65,3 @@ BEGIN
         WHERE stream = stream_name AND number = expired + 1 AND number <= archived AND archived_at <= due_before
     );
 END $$;
-

@@ -1,6 +1,51 @@
--- Sending. The pusher calls each function as a transaction of its own, so no lock is held while the
--- server waits for the network. Every revision of this SQL keeps the functions that the supported older
--- pushers call.
+-- The identity of the database, which names its cursors, and that of the server.
+
+-- Returns false while a dump is being restored. A restore creates the indexes after it has loaded the rows.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_has_indexes() RETURNS boolean STABLE LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN num_nulls(
+        to_regclass('@schema@.pyramid_outbox_pkey'), to_regclass('@schema@.pyramid_outbox_untracked'),
+        to_regclass('@schema@.pyramid_outbox_queue_pkey'), to_regclass('@schema@.pyramid_outbox_queue_order'),
+        to_regclass('@schema@.pyramid_outbox_batches_pkey'), to_regclass('@schema@.pyramid_outbox_streams_pkey'),
+        to_regclass('@schema@.pyramid_outbox_lost_pkey'), to_regclass('@schema@.pyramid_outbox_settings_pkey')
+    ) = 0;
+END $$;
+
+-- Fails while a dump is being restored.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_check_indexes() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF NOT @schema@.pyramid_outbox_has_indexes() THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE = 'the outbox is incomplete, because an index is missing';
+    END IF;
+END $$;
+
+-- Gives the database an identity unless it has one. The caller must have found pyramid_outbox empty,
+-- because a new identity would send existing rows again.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_draw_identity() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check_indexes();
+    INSERT INTO @schema@.pyramid_outbox_settings AS settings (database_id) VALUES (gen_random_uuid())
+    ON CONFLICT (is_only_row) DO UPDATE SET database_id = excluded.database_id WHERE settings.database_id IS NULL;
+    IF FOUND THEN
+        -- Delete what is left of the old identity. If a tool has emptied the tables one at a time, a
+        -- pusher can have added rows to these tables in between. The extension safeupdate demands the WHERE.
+        DELETE FROM @schema@.pyramid_outbox_streams WHERE true;
+        DELETE FROM @schema@.pyramid_outbox_batches WHERE true;
+        DELETE FROM @schema@.pyramid_outbox_lost WHERE true;
+        RAISE LOG USING MESSAGE = 'the empty outbox of Pyramid in the schema @schema@ has got a new identity';
+    END IF;
+END $$;
+
+-- Gives the database an identity if it has none, and if this transaction has inserted all of the outbox's
+-- rows. With older rows, the pusher stops instead, and reports that the identity is missing.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_draw_first_identity() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.pyramid_outbox_draw_identity()
+    WHERE NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_settings WHERE is_only_row AND database_id IS NOT NULL)
+        AND NOT EXISTS (
+            SELECT FROM @schema@.pyramid_outbox WHERE NOT coalesce(xact_id = pg_current_xact_id() AND xact_start = now(), created_at >= now())
+        );
+END $$;
 
 -- Raises the error for an outbox that has rows, but has lost or changed its identity. Under a new
 -- identity, the pusher would send the rows again. `known_id` is the old identity, if that is known.
@@ -23,6 +68,7 @@ STABLE LANGUAGE plpgsql AS $$
 DECLARE
     settings @schema@.pyramid_outbox_settings;
 BEGIN
+-- include: check_schema.sql
     -- A pusher that is connected to a standby cannot send, and could report an idle outbox forever.
     IF current_setting('transaction_read_only')::boolean THEN
         RAISE read_only_sql_transaction USING MESSAGE = 'the outbox needs a primary, but this server is read-only';
@@ -46,42 +92,3 @@ BEGIN
         ' ', (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint
     );
 END $$;
-
--- Locks a stream's row and returns it, so that only one transaction at a time changes the stream's
--- chain. If the server has changed since the last call, the function also records the new server.
--- The application's inserts never wait for this lock. Unlike an advisory lock, it can only be taken by
--- a role that may update the table.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_lock(stream_name text) RETURNS @schema@.pyramid_outbox_streams
-LANGUAGE plpgsql AS $$
-DECLARE
-    this_server CONSTANT text := @schema@.pyramid_outbox_server();
-    chain @schema@.pyramid_outbox_streams;
-BEGIN
-    -- At a higher isolation level, the caller would not see the changes of the lock's previous holder.
-    IF current_setting('transaction_isolation') <> 'read committed' THEN
-        RAISE invalid_transaction_state USING MESSAGE = 'the outbox needs the isolation level read committed';
-    END IF;
-    LOOP
-        SELECT * INTO chain FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name FOR UPDATE;
-        EXIT WHEN FOUND;
-        INSERT INTO @schema@.pyramid_outbox_streams (stream) VALUES (stream_name) ON CONFLICT DO NOTHING;
-    END LOOP;
-    IF chain.server IS DISTINCT FROM this_server THEN
-        UPDATE @schema@.pyramid_outbox_streams
-        SET server = this_server, inherited_number_max = NULL, server_since = (
-            -- All streams of a server get the same server_since. If two databases share an identity,
-            -- the same database then stops for all streams.
-            SELECT coalesce(min(server_since) FILTER (WHERE server = this_server), greatest(
-                -- If two standbys are both promoted, the random part gives them different values.
-                max(server_since) + 1 + floor(random() * 100)::bigint,
-                -- After a mere restart, use the server's start time. A quiet outbox notices a restart
-                -- late, and would otherwise seem newer than a clone that was made since the restart.
-                (1000 * date_part('epoch', CASE WHEN bool_or(split_part(server, ' ', 1) = split_part(this_server, ' ', 1))
-                    THEN pg_postmaster_start_time() ELSE clock_timestamp() END))::bigint
-            )) FROM @schema@.pyramid_outbox_streams
-        )
-        WHERE stream = stream_name RETURNING * INTO chain;
-    END IF;
-    RETURN chain;
-END $$;
-

@@ -141,7 +141,7 @@ BEGIN
             AND has_table_privilege('@schema@.pyramid_outbox_queue', 'DELETE')
         ) THEN
             RAISE insufficient_privilege USING MESSAGE = 'permission denied to change the tables of the outbox; '
-                'grant the privileges in docs/guides/outbox.md#if-the-application-has-its-own-role';
+                'as their owner, run SELECT @schema@.pyramid_grant(' || quote_literal(current_user) || ', ''send'')';
         END IF;
         streams := streams || @schema@.pyramid_outbox_other_streams(streams, other_streams_max);
     END IF;
@@ -191,4 +191,3 @@ BEGIN
         END IF;
     END LOOP;
 END $$;
-

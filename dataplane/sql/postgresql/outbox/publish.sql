@@ -1,9 +1,30 @@
--- Publishing. These functions run in the application's transactions.
+-- Publishing. These functions run in the application's transactions, and need only INSERT on pyramid_outbox.
 
--- Checks and inserts a record, and returns its mark. `key` is the text of a key of the type `key_type`.
--- No parameter is polymorphic, so another role cannot create an overload that matches a call better.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_insert(stream text, key text, key_type regtype, value bytea, headers jsonb)
-RETURNS uuid LANGUAGE plpgsql AS $$
+-- Returns the text of a key, whatever settings the connection has for displaying values. The settings
+-- here are PostgreSQL's defaults, and UTC.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_spell(key anyelement) RETURNS text
+SET TimeZone = 'UTC' SET DateStyle = 'ISO, MDY' SET IntervalStyle = 'postgres' SET extra_float_digits = 1
+SET bytea_output = 'hex' SET lc_monetary = 'C' SET quote_all_identifiers = off
+LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN key::text;
+END $$;
+
+-- Returns `content`, or fails if it looks like bytes that a driver has sent as text. Go's pgx does that
+-- with a []byte if it does not prepare statements, as behind a pooler.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_refuse_hex(argument text, content text) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+    IF left(content, 2) COLLATE "C" = chr(92) || 'x' AND mod(length(content), 2) = 0 AND substr(content, 3) COLLATE "C" !~ '[^0-9A-Fa-f]' THEN
+        RAISE invalid_parameter_value USING MESSAGE =
+            'pyramid_publish: the ' || argument || ' is text that looks like the hexadecimal form of bytes. To publish the bytes, '
+            || 'cast the parameter with ::bytea. To publish this text, pass convert_to(the text, ''UTF8'')';
+    END IF;
+    RETURN content;
+END $$;
+
+-- Fails if the stream would refuse a record.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_check_record(stream text, key_bytes bytea, value bytea, headers jsonb)
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     stream_bytes_max CONSTANT integer := 512;
     key_bytes_max CONSTANT integer := 2048;
@@ -13,18 +34,10 @@ DECLARE
     header_names_bytes_max CONSTANT integer := 32000;
 
     stream_bytes CONSTANT bytea := convert_to(stream, 'UTF8');
-    key_bytes bytea := '';
     content_bytes bigint := length(value);
     header_totals record;
     problem text;
-    has_fired boolean;
 BEGIN
-    IF key_type = 'bytea'::regtype THEN
-        key_bytes := coalesce(key::bytea, '');
-    ELSIF key IS NOT NULL THEN
-        key_bytes := convert_to(key, 'UTF8');
-    END IF;
-
     IF jsonb_typeof(headers) = 'object' THEN
         SELECT count(*) AS count,
                coalesce(sum(length(convert_to(name, 'UTF8'))), 0) AS names_bytes,
@@ -48,9 +61,9 @@ BEGIN
         -- The pattern matches # and control characters. It is in hexadecimal UTF-8, so that it works
         -- with every encoding of the database.
         WHEN coalesce(length(stream_bytes), 0) NOT BETWEEN 1 AND stream_bytes_max
-            OR encode(stream_bytes, 'hex') ~ '^(..)*([01].|23|7f|c2[89].)' THEN
+            OR encode(stream_bytes, 'hex') COLLATE "C" ~ '^(..)*([01].|23|7f|c2[89].)' THEN
             concat('the stream must have 1 to ', stream_bytes_max, ' bytes, and no # or control character')
-        WHEN stream ~ '^ | $|[*,]' THEN 'no pusher can send a stream with *, a comma or a space at either end'
+        WHEN stream COLLATE "C" ~ '^ | $|[*,]' THEN 'no pusher can send a stream with *, a comma or a space at either end'
         WHEN value IS NULL THEN 'the value must not be NULL. Pass an empty one instead'
         WHEN length(key_bytes) > key_bytes_max THEN
             concat('the key has ', length(key_bytes), ' bytes, but the limit is ', key_bytes_max, '. Use a hash of it')
@@ -62,92 +75,68 @@ BEGIN
     IF problem IS NOT NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = 'pyramid_publish: ' || problem;
     END IF;
+END $$;
 
-    -- Refuse while a dump is being restored. The id sequence is not set yet, so this row would be sent
-    -- before older rows. A restore creates indexes last, so a missing index reveals the restore.
-    IF to_regclass('@schema@.pyramid_outbox_queue_order') IS NULL OR to_regclass('@schema@.pyramid_outbox_pkey') IS NULL THEN
+-- Returns true only if the trigger pyramid_outbox_order will queue a new row, and no dump is being restored.
+-- Call this function only in an INSERT into pyramid_outbox. IMMUTABLE makes the planner call it, under the
+-- table's lock. Each change of the trigger needs a conflicting lock and discards the plan, so the result
+-- stays valid, and costs the INSERT nothing.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_will_queue() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$
+BEGIN
+    -- An old snapshot can show a trigger that was disabled or dropped since, but then with an xmax.
+    RETURN @schema@.pyramid_outbox_has_indexes() AND EXISTS (
+        SELECT FROM pg_trigger
+        WHERE tgrelid = '@schema@.pyramid_outbox'::regclass AND tgname = 'pyramid_outbox_order' AND tgenabled = 'A' AND xmax = 0
+    );
+END $$;
+
+-- Inserts a row that is sent even if no trigger fires, in the order of the id that it draws now.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_insert_untracked(stream text, key bytea, value bytea, headers jsonb)
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    -- While a dump is being restored, the sequence is not set yet, so this row would be sent before older rows.
+    IF NOT @schema@.pyramid_outbox_has_indexes() THEN
         RAISE object_not_in_prerequisite_state USING MESSAGE =
             'pyramid_publish: the outbox is incomplete. Retry when the dump is loaded, or apply `pyramid sql` again';
+    ELSIF (SELECT seqcache FROM pg_sequence WHERE seqrelid = '@schema@.pyramid_outbox_id_seq'::regclass) > 1 THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE =
+            'pyramid_publish: without the trigger, a cache would reorder records. Run ALTER SEQUENCE @schema@.pyramid_outbox_id_seq CACHE 1';
     END IF;
-
-    INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers) VALUES (stream, key_bytes, value, headers)
-    RETURNING is_tracked INTO has_fired;
-    -- A trigger normally draws the database's identity for the first row. If the triggers are disabled,
-    -- this function must do that.
-    IF NOT has_fired THEN
-        PERFORM @schema@.pyramid_outbox_draw_identity()
-        WHERE NOT EXISTS (SELECT FROM @schema@.pyramid_outbox WHERE mark <> current_setting('pyramid.new_mark')::uuid)
-            AND NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_settings WHERE is_only_row AND database_id IS NOT NULL);
-    END IF;
-    RETURN current_setting('pyramid.new_mark');
-END $$;
-
--- Adds a record to the outbox, and returns its mark. A key that is not bytea is sent as its text.
--- `headers` is a JSON object of strings.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
-    stream text, key anycompatible DEFAULT NULL::text, value bytea DEFAULT NULL, headers jsonb DEFAULT NULL
-) RETURNS uuid LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN @schema@.pyramid_outbox_insert(stream, key::text, pg_typeof(key), value, headers);
-END $$;
-
--- PostgreSQL chooses this overload for a value without a type, such as a string literal.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
-    stream text, key anycompatible DEFAULT NULL::text, value text DEFAULT NULL, headers jsonb DEFAULT NULL
-) RETURNS uuid LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN @schema@.pyramid_outbox_insert(stream, key::text, pg_typeof(key), convert_to(value, 'UTF8'), headers);
-END $$;
-
-CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
-    stream text, key anycompatible DEFAULT NULL::text, value json DEFAULT NULL, headers jsonb DEFAULT NULL
-) RETURNS uuid LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN @schema@.pyramid_outbox_insert(stream, key::text, pg_typeof(key), convert_to(value::text, 'UTF8'), headers);
-END $$;
-
-CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(
-    stream text, key anycompatible DEFAULT NULL::text, value jsonb DEFAULT NULL, headers jsonb DEFAULT NULL
-) RETURNS uuid LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN @schema@.pyramid_outbox_insert(stream, key::text, pg_typeof(key), convert_to(value::text, 'UTF8'), headers);
-END $$;
-
--- Without this overload, PostgreSQL would report a missing value as an ambiguous call.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(stream text, key text) RETURNS uuid LANGUAGE plpgsql AS $$
-BEGIN
-    RAISE invalid_parameter_value USING MESSAGE =
-        'pyramid_publish: the value is missing. The second argument is the key, so write value => before the value';
-END $$;
-
--- Fails while a dump is being restored. A restore creates the indexes after it has loaded the rows, so
--- a missing index reveals the restore.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_check_indexes() RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    IF num_nulls(
-        to_regclass('@schema@.pyramid_outbox_pkey'), to_regclass('@schema@.pyramid_outbox_untracked'),
-        to_regclass('@schema@.pyramid_outbox_queue_pkey'), to_regclass('@schema@.pyramid_outbox_queue_order'),
-        to_regclass('@schema@.pyramid_outbox_batches_pkey'), to_regclass('@schema@.pyramid_outbox_streams_pkey'),
-        to_regclass('@schema@.pyramid_outbox_lost_pkey'), to_regclass('@schema@.pyramid_outbox_settings_pkey')
-    ) > 0 THEN
-        RAISE object_not_in_prerequisite_state USING MESSAGE = 'the outbox is incomplete, because an index is missing';
+    INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers, xact_id, xact_start)
+    VALUES (stream, key, value, headers, pg_current_xact_id(), now());
+    IF has_table_privilege('@schema@.pyramid_outbox_settings', 'UPDATE') THEN
+        PERFORM @schema@.pyramid_outbox_draw_first_identity();
     END IF;
 END $$;
 
--- Gives the database an identity unless it has one. The caller must have found pyramid_outbox empty,
--- because a new identity would send existing rows again.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_draw_identity() RETURNS void LANGUAGE plpgsql AS $$
+-- Checks and inserts a record, and returns its mark. `key` is the text of a key of the type `key_type`.
+-- No parameter is polymorphic, so another role cannot create an overload that matches a call better.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_insert(stream text, key text, key_type regtype, value bytea, headers jsonb)
+RETURNS uuid LANGUAGE plpgsql AS $$
+DECLARE
+    key_bytes CONSTANT bytea := coalesce(CASE WHEN key_type = 'bytea'::regtype THEN key::bytea ELSE convert_to(key, 'UTF8') END, '');
 BEGIN
-    PERFORM @schema@.pyramid_outbox_check_indexes();
-    INSERT INTO @schema@.pyramid_outbox_settings AS settings (database_id) VALUES (gen_random_uuid())
-    ON CONFLICT (is_only_row) DO UPDATE SET database_id = excluded.database_id WHERE settings.database_id IS NULL;
-    IF FOUND THEN
-        -- Delete what is left of the old identity. If a tool has emptied the tables one at a time, a
-        -- pusher can have added rows to these tables in between.
-        DELETE FROM @schema@.pyramid_outbox_streams;
-        DELETE FROM @schema@.pyramid_outbox_batches;
-        DELETE FROM @schema@.pyramid_outbox_lost;
-        RAISE LOG USING MESSAGE = 'the empty outbox of Pyramid in the schema @schema@ has got a new identity';
+    -- Most records are far below every limit, which is much cheaper to see than whether a record is valid.
+    IF (
+        length(value) <= 500000 AND length(key_bytes) <= 1000 AND ascii(key) IS DISTINCT FROM 92
+        AND octet_length(stream) BETWEEN 1 AND 500 AND stream COLLATE "C" !~ '[^-./0-9A-Z_a-z]'
+    ) IS NOT TRUE THEN
+        PERFORM @schema@.pyramid_outbox_refuse_hex('key'::text, key) FROM pg_type WHERE oid = key_type AND typcategory = 'S';
+        PERFORM @schema@.pyramid_outbox_check_record(stream, key_bytes, value, headers);
+    ELSIF headers IS NOT NULL THEN
+        -- 2,000 bytes hold fewer than 253 headers.
+        IF (octet_length(headers::text) <= 2000 AND NOT jsonb_path_match(headers, 'strict $.*.type() != "string" || $.keyvalue().key == ""
+            || $.keyvalue().key starts with "outbox-" || $.keyvalue().key starts with "pyramid."', silent => true)
+        ) IS NOT TRUE THEN
+            PERFORM @schema@.pyramid_outbox_check_record(stream, key_bytes, value, headers);
+        END IF;
     END IF;
-END $$;
 
+    -- A tracked row draws no id before the commit, so the application's lastval() does not change.
+    INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers, is_tracked, id, xact_id, xact_start)
+    SELECT stream, key_bytes, value, headers, true, 0, pg_current_xact_id(), now() WHERE @schema@.pyramid_outbox_will_queue();
+    IF NOT FOUND THEN
+        PERFORM @schema@.pyramid_outbox_insert_untracked(stream, key_bytes, value, headers);
+    END IF;
+    RETURN current_setting('pyramid.new_mark')::uuid;
+END $$;

@@ -1,9 +1,6 @@
--- People call the remaining functions.
-
--- Lets this database send a stream's rows to `new_target`. When this call is needed, the pusher logs it
--- with its arguments. If the target has no cursor, the target gets the rows that are not known to be
--- archived. The call also clears SECOND_DATABASE for all streams.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_allow(stream_name text, new_target text) RETURNS void LANGUAGE plpgsql AS $$
+-- Makes `new_target` the stream that gets a stream's rows. If the target has no cursor, the target gets the
+-- rows that are not known to be archived. The call also clears SECOND_DATABASE for all streams.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_set_target(stream_name text, new_target text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     settings CONSTANT @schema@.pyramid_outbox_settings := @schema@.pyramid_outbox_check();
 BEGIN
@@ -24,10 +21,9 @@ BEGIN
     WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE other_server IS NOT NULL);
 END $$;
 
--- Turns a copy of a database into an independent database. The function deletes the outbox's rows,
--- because the original database sends them, and draws a new identity. Returns how many of the deleted
--- rows were not known to be archived.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_detach() RETURNS bigint LANGUAGE plpgsql AS $$
+-- Deletes the outbox's rows in a copy of a database, because the original database sends them, and draws a
+-- new identity. Returns how many of the deleted rows were not known to be archived.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_start_afresh() RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     row_count bigint;
 BEGIN
@@ -40,11 +36,10 @@ BEGIN
     ) THEN
         RAISE object_not_in_prerequisite_state USING MESSAGE =
             'this database has been sending, so it may be the original, and ' || row_count || ' of its rows are not archived. '
-            || 'If it is the copy, first run DELETE FROM @schema@.pyramid_outbox';
+            || 'If it is the copy, first run DELETE FROM @schema@.pyramid_outbox WHERE true';
     END IF;
     TRUNCATE @schema@.pyramid_outbox, @schema@.pyramid_outbox_queue;
-    UPDATE @schema@.pyramid_outbox_settings SET database_id = NULL;
+    UPDATE @schema@.pyramid_outbox_settings SET database_id = NULL WHERE is_only_row;
     PERFORM @schema@.pyramid_outbox_draw_identity();
     RETURN row_count;
 END $$;
-

@@ -1,74 +1,95 @@
--- Puts a new row into the queue. At the commit, the trigger pyramid_outbox_order replaces the row's id
--- in the queue. The id from here counts only if that trigger is disabled.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_enqueue() RETURNS trigger LANGUAGE plpgsql AS $$
-BEGIN
-    IF NOT EXISTS (SELECT FROM @schema@.pyramid_outbox_settings WHERE is_only_row AND database_id IS NOT NULL) THEN
-        IF EXISTS (SELECT FROM @schema@.pyramid_outbox) THEN
-            NULL;  -- The pusher stops, and reports that the identity is missing.
-        ELSIF EXISTS (
-            SELECT FROM pg_trigger
-            WHERE tgrelid = '@schema@.pyramid_outbox_queue'::regclass AND tgname = 'pyramid_outbox_order' AND tgenabled = 'A'
-        ) THEN
-            -- This is a first row. Drawing the identity locks the settings until the commit, so leave
-            -- that to pyramid_outbox_order. Concurrent transactions then do not wait for this
-            -- transaction.
-            PERFORM set_config('pyramid.needs_identity', 'on', true);
-        ELSE
-            PERFORM @schema@.pyramid_outbox_draw_identity();
-        END IF;
-    END IF;
-    -- Assign the transaction's id before drawing the row's id. The pusher relies on that order when it
-    -- raises id_bound, and could otherwise skip this row.
-    INSERT INTO @schema@.pyramid_outbox_queue (mark, id, stream)
-    SELECT NEW.mark, nextval('@schema@.pyramid_outbox_id_seq'), NEW.stream WHERE pg_current_xact_id() IS NOT NULL;
-    NEW.is_tracked := true;
-    RETURN NEW;
-END $$;
+-- The triggers that keep the queue in step with pyramid_outbox.
 
--- Gives a new row its final id in the queue. This trigger runs at the commit, when the transaction has
--- all of its locks, so transactions that lock the same row get their ids in commit order.
--- The function is SECURITY DEFINER because the role at the commit can lack all privileges, as when the
--- application publishes through a SECURITY DEFINER function of its own.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_order() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql AS $$
+-- Draws an id that is above every id that any session has drawn before.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_draw_id() RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
-    -- A sequence below this value is new, and has not jumped to the current time yet.
-    id_min CONSTANT bigint := 1000000000000000;
-    new_id bigint;
+    sequence CONSTANT regclass := '@schema@.pyramid_outbox_id_seq';
+    new_id bigint := nextval(sequence);
 BEGIN
-    IF TG_RELID <> '@schema@.pyramid_outbox_queue'::regclass THEN
-        RAISE insufficient_privilege USING MESSAGE = 'pyramid_outbox_order is only for pyramid_outbox_queue';
-    END IF;
-    new_id := nextval('@schema@.pyramid_outbox_id_seq');
-    IF current_setting('pyramid.needs_identity', true) = 'on' THEN
-        PERFORM @schema@.pyramid_outbox_draw_identity(), set_config('pyramid.needs_identity', '', true);
-    END IF;
     -- Logical replication copies the rows, but not the sequence. A new sequence therefore jumps to the
     -- time in microseconds, which is above all ids of an older sequence. The lock on the settings
     -- ensures that only one transaction makes the jump.
-    IF new_id < id_min THEN
+    IF new_id < 1000000000000000 THEN
         PERFORM FROM @schema@.pyramid_outbox_settings WHERE is_only_row FOR UPDATE;
-        PERFORM setval('@schema@.pyramid_outbox_id_seq', (date_part('epoch', clock_timestamp()) * 1000000)::bigint)
-        WHERE nextval('@schema@.pyramid_outbox_id_seq') < id_min;
-        new_id := nextval('@schema@.pyramid_outbox_id_seq');
+        PERFORM setval(sequence, (date_part('epoch', clock_timestamp()) * 1000000)::bigint)
+        FROM @schema@.pyramid_outbox_id_seq WHERE last_value < 1000000000000000;
+        new_id := nextval(sequence);
     END IF;
-    -- Find the row by its ctid. A lookup through an index would make serializable transactions
-    -- conflict.
-    UPDATE @schema@.pyramid_outbox_queue SET id = new_id WHERE ctid = NEW.ctid;
+    -- With a cache, each session draws from a range of its own. Use up the range, so that the id is from a new one.
+    FOR cached IN 2..(pg_sequence_parameters(sequence)).cache_size LOOP
+        new_id := nextval(sequence);
+    END LOOP;
+    RETURN new_id;
+END $$;
+
+-- Marks an untracked row as tracked. Returns false if this transaction has changed or deleted the row. The
+-- function finds the row by its ctid, because an index would make serializable transactions conflict.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_track(row_id tid) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE @schema@.pyramid_outbox SET is_tracked = true WHERE ctid = row_id;
+    RETURN FOUND;
+END $$;
+
+-- Puts a new row into the queue. This trigger runs at the commit, when the transaction has all of its
+-- locks, so transactions that lock the same row get their ids in commit order. The transaction has its own
+-- id by then, which the pusher relies on when it raises id_bound.
+-- The function is SECURITY DEFINER because the role at the commit has only INSERT on pyramid_outbox, or no
+-- privilege at all if the application publishes through a SECURITY DEFINER function of its own.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_order() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql AS $$
+BEGIN
+    -- Check the table before any column of NEW, whose type another role could have defined.
+    IF TG_RELID <> '@schema@.pyramid_outbox'::regclass THEN
+        RAISE insufficient_privilege USING MESSAGE =
+            'pyramid_outbox_order is only for @schema@.pyramid_outbox. If that schema was renamed, apply `pyramid sql postgresql` again';
+    END IF;
+    -- Ignore a row that a dump or logical replication has copied, because the queue is copied too. An
+    -- untracked row is new if its mark is the column's default, as after a plain INSERT.
+    IF (NEW.is_tracked AND NEW.xact_id = pg_current_xact_id() AND NEW.xact_start = now()) IS NOT TRUE THEN
+        IF (NOT NEW.is_tracked AND NEW.created_at >= now() AND current_setting('pyramid.new_mark', true) <> '') IS NOT TRUE THEN
+            RETURN NULL;
+        ELSIF NOT @schema@.pyramid_outbox_track(NEW.ctid) THEN
+            RETURN NULL;
+        END IF;
+    END IF;
+
+    INSERT INTO @schema@.pyramid_outbox_queue (mark, id, stream)
+    SELECT NEW.mark, @schema@.pyramid_outbox_draw_id(), NEW.stream FROM @schema@.pyramid_outbox_settings WHERE database_id IS NOT NULL;
+    IF NOT FOUND THEN
+        PERFORM @schema@.pyramid_outbox_draw_first_identity();
+        INSERT INTO @schema@.pyramid_outbox_queue (mark, id, stream) VALUES (NEW.mark, @schema@.pyramid_outbox_draw_id(), NEW.stream);
+    END IF;
     RETURN NULL;
 END $$;
 
 -- Takes a row out of the queue when a person deletes the row or changes its stream. A row with a new
--- stream keeps its id, and waits as an untracked row.
+-- stream keeps its id from the queue, and waits as an untracked row.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_dequeue() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
     queued_id bigint;
 BEGIN
+    -- Logical replication copies the change of the queue too, and its database may be read-only.
+    IF current_setting('session_replication_role') = 'replica' THEN
+        IF current_setting('transaction_read_only')::boolean OR EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid()) THEN
+            RETURN NEW;
+        END IF;
+    END IF;
+    IF TG_RELID IS DISTINCT FROM to_regclass('@schema@.pyramid_outbox') THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE =
+            'Pyramid''s schema @schema@ was renamed to ' || quote_ident(TG_TABLE_SCHEMA)
+            || '. Run SET search_path = ' || quote_ident(TG_TABLE_SCHEMA) || ', and apply `pyramid sql postgresql` again';
+    END IF;
+
     DELETE FROM @schema@.pyramid_outbox_queue WHERE mark = OLD.mark RETURNING id INTO queued_id;
     IF TG_OP = 'DELETE' THEN
         RETURN NULL;
     ELSIF FOUND THEN
         NEW.is_tracked := false;
         NEW.id := queued_id;
+    ELSIF OLD.is_tracked AND OLD.xact_id = pg_current_xact_id() AND OLD.xact_start = now() THEN
+        RAISE integrity_constraint_violation USING MESSAGE = 'commit a new row of the outbox before you change its stream';
+    ELSIF OLD.is_tracked AND NOT NEW.is_tracked THEN
+        -- The row has lost its id with its place in the queue. It waits before all queued rows, in the order of time.
+        NEW.id := (date_part('epoch', OLD.created_at) * 1000000)::bigint - (1::bigint << 62);
     ELSIF NEW.is_tracked AND EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = OLD.stream) THEN
         RAISE integrity_constraint_violation USING MESSAGE =
             'this row belongs to a batch of ' || OLD.stream || '. To send it to another stream, also set is_tracked = false. '
@@ -79,19 +100,13 @@ END $$;
 
 -- Creating or enabling a trigger blocks the application's writes, so do that only where it is needed.
 DECLARE
-    existing CONSTANT name[] := ARRAY(
-        SELECT tgname FROM pg_trigger WHERE tgrelid IN ('@schema@.pyramid_outbox'::regclass, '@schema@.pyramid_outbox_queue'::regclass)
-    );
-    disabled record;
+    existing CONSTANT name[] := ARRAY(SELECT tgname FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_outbox'::regclass);
+    disabled name;
 BEGIN
-    IF 'pyramid_outbox_enqueue' <> ALL (existing) THEN
-        CREATE TRIGGER pyramid_outbox_enqueue BEFORE INSERT ON @schema@.pyramid_outbox FOR EACH ROW
-            WHEN (NEW.mark::text = current_setting('pyramid.new_mark', true)) EXECUTE FUNCTION @schema@.pyramid_outbox_enqueue();
-    END IF;
+    -- This trigger has no WHEN, because PostgreSQL would parse it again for each INSERT.
     IF 'pyramid_outbox_order' <> ALL (existing) THEN
-        CREATE CONSTRAINT TRIGGER pyramid_outbox_order AFTER INSERT ON @schema@.pyramid_outbox_queue
-            DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
-            WHEN (NEW.mark::text = current_setting('pyramid.new_mark', true)) EXECUTE FUNCTION @schema@.pyramid_outbox_order();
+        CREATE CONSTRAINT TRIGGER pyramid_outbox_order AFTER INSERT ON @schema@.pyramid_outbox
+            DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION @schema@.pyramid_outbox_order();
     END IF;
     IF 'pyramid_outbox_move' <> ALL (existing) THEN
         CREATE TRIGGER pyramid_outbox_move BEFORE UPDATE OF stream ON @schema@.pyramid_outbox FOR EACH ROW
@@ -103,11 +118,9 @@ BEGIN
     END IF;
     -- ENABLE ALWAYS makes the triggers fire even if session_replication_role is replica.
     FOR disabled IN
-        SELECT tgrelid::regclass AS relation, tgname FROM pg_trigger
-        WHERE tgrelid IN ('@schema@.pyramid_outbox'::regclass, '@schema@.pyramid_outbox_queue'::regclass)
-            AND starts_with(tgname::text, 'pyramid_outbox_') AND tgenabled <> 'A'
+        SELECT tgname FROM pg_trigger
+        WHERE tgrelid = '@schema@.pyramid_outbox'::regclass AND starts_with(tgname::text, 'pyramid_outbox_') AND tgenabled <> 'A'
     LOOP
-        EXECUTE 'ALTER TABLE ' || disabled.relation || ' ENABLE ALWAYS TRIGGER ' || quote_ident(disabled.tgname);
+        EXECUTE 'ALTER TABLE @schema@.pyramid_outbox ENABLE ALWAYS TRIGGER ' || quote_ident(disabled);
     END LOOP;
 END;
-

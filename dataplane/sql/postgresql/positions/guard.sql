@@ -1,8 +1,8 @@
 -- Refuses to commit a position that pyramid_begin has stored, unless pyramid_finish has followed.
-CREATE OR REPLACE FUNCTION pyramid_guard() RETURNS trigger
+CREATE OR REPLACE FUNCTION @schema@.pyramid_guard() RETURNS trigger
 LANGUAGE plpgsql AS $$
 DECLARE
-    statement_start CONSTANT text := extract(epoch FROM statement_timestamp());
+    statement_start CONSTANT text := timestamptz_send(statement_timestamp());
     requeued_row text;
 BEGIN
     IF current_setting('pyramid.is_unfinished') = 'off' THEN
@@ -27,12 +27,12 @@ BEGIN
 END $$;
 
 -- Creating or enabling the trigger blocks pushes, so do that only if it is needed.
-IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = 'pyramid_positions'::regclass AND tgname = 'pyramid_guard') THEN
+IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_positions'::regclass AND tgname = 'pyramid_guard') THEN
     -- Only pyramid_begin turns the setting on, so manual changes, restores and replication are not checked.
-    CREATE CONSTRAINT TRIGGER pyramid_guard AFTER INSERT OR UPDATE ON pyramid_positions
+    CREATE CONSTRAINT TRIGGER pyramid_guard AFTER INSERT OR UPDATE ON @schema@.pyramid_positions
         DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
-        WHEN (current_setting('pyramid.is_unfinished', true) = 'on') EXECUTE FUNCTION pyramid_guard();
+        WHEN (current_setting('pyramid.is_unfinished', true) = 'on') EXECUTE FUNCTION @schema@.pyramid_guard();
 END IF;
-IF EXISTS (SELECT FROM pg_trigger WHERE tgrelid = 'pyramid_positions'::regclass AND tgname = 'pyramid_guard' AND tgenabled <> 'A') THEN
-    ALTER TABLE pyramid_positions ENABLE ALWAYS TRIGGER pyramid_guard;  -- Even under session_replication_role.
+IF EXISTS (SELECT FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_positions'::regclass AND tgname = 'pyramid_guard' AND tgenabled <> 'A') THEN
+    ALTER TABLE @schema@.pyramid_positions ENABLE ALWAYS TRIGGER pyramid_guard;  -- Even under session_replication_role.
 END IF;

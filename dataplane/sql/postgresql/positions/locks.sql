@@ -1,13 +1,14 @@
--- The remaining functions are internal. Only the functions above and the trigger call them.
+-- The lock on a position, and the time limits of the push that holds it.
 
 -- Ends this session, because two pushes share its transaction. An error would not be enough: the failed
 -- push would roll back, and the other push would then continue without its position.
-CREATE OR REPLACE FUNCTION pyramid_end_shared_session() RETURNS void
+CREATE OR REPLACE FUNCTION @schema@.pyramid_end_shared_session() RETURNS void
 LANGUAGE plpgsql AS $$
 DECLARE
     reason CONSTANT text := 'two pushes share one transaction. Give each push its own connection and transaction. '
         || 'In a test, use pyramid_test_ticket()';
 BEGIN
+    PERFORM FROM @schema@.pyramid_positions LIMIT 0;  -- Only a handler's role may end its session in this way.
     RAISE WARNING USING MESSAGE = 'pyramid_begin ends this session, because ' || reason;
     -- Wait a second first. Other pushes that queue on this connection in that time then fail with the
     -- session, instead of continuing after a reconnect.
@@ -24,7 +25,7 @@ END $$;
 
 -- Limits this transaction to the timeout of its push, so that a handler on a lost node cannot keep its
 -- locks. Stricter limits stay in force, and the new limits end with the transaction.
-CREATE OR REPLACE FUNCTION pyramid_limit_transaction(timeout_ms bigint) RETURNS void
+CREATE OR REPLACE FUNCTION @schema@.pyramid_limit_transaction(timeout_ms bigint) RETURNS void
 LANGUAGE plpgsql AS $$
 DECLARE
     timeout CONSTANT interval := timeout_ms * interval '1 millisecond';
@@ -40,6 +41,10 @@ BEGIN
     ] LOOP
         existing := current_setting(setting, true);  -- NULL for transaction_timeout before version 17.
         IF existing = interval '0' OR existing > timeout THEN
+            -- A new transaction_timeout does not shorten a timer that is running, so stop that timer first.
+            IF setting = 'transaction_timeout' THEN
+                PERFORM set_config(setting, '0', true);
+            END IF;
             PERFORM set_config(setting, timeout_ms::text, true);
         END IF;
     END LOOP;
@@ -52,7 +57,7 @@ END $$;
 -- Ends the session that holds the advisory lock `lock_key`, if the timeout of that session's push has
 -- passed. PostgreSQL's timeouts can miss a session whose client went silent in the middle of a batch of
 -- statements, a COPY or a result.
-CREATE OR REPLACE FUNCTION pyramid_expire(lock_key bigint) RETURNS void
+CREATE OR REPLACE FUNCTION @schema@.pyramid_expire(lock_key bigint) RETURNS void
 LANGUAGE plpgsql AS $$
 DECLARE
     expired integer;
@@ -75,7 +80,7 @@ END $$;
 -- is young, any number of pushes may wait. An older transaction may belong to a lost node, so only a
 -- few pushes may wait for such transactions. The lost node's shards would otherwise fill the connection
 -- pool.
-CREATE OR REPLACE FUNCTION pyramid_may_wait(lock_key bigint) RETURNS boolean
+CREATE OR REPLACE FUNCTION @schema@.pyramid_may_wait(lock_key bigint) RETURNS boolean
 LANGUAGE plpgsql AS $$
 DECLARE
     young_age_max CONSTANT interval := '2 seconds';  -- The shards of a lost node move after 3 seconds.
@@ -106,7 +111,7 @@ END $$;
 -- Stores `positions` if the position of `cursor` is `base`, and locks the stored rows until the
 -- transaction ends. `stored` is the position that `cursor` had. In `stored` and in `base`, NULL means
 -- that the cursor has no position.
-CREATE OR REPLACE FUNCTION pyramid_store_positions(
+CREATE OR REPLACE FUNCTION @schema@.pyramid_store_positions(
     cursor text, base text, positions jsonb, OUT matched boolean, OUT stored text
 )
 -- Under SERIALIZABLE, a scan of the whole table would make all shards conflict.
@@ -115,7 +120,7 @@ LANGUAGE plpgsql AS $$
 DECLARE
     wait_until CONSTANT timestamptz := clock_timestamp() + current_setting('lock_timeout')::interval;
     new_position CONSTANT text := positions ->> cursor;
-    lock_key CONSTANT bigint := hashtextextended(cursor, 'pyramid_positions'::regclass::bigint);
+    lock_key CONSTANT bigint := hashtextextended(cursor, '@schema@.pyramid_positions'::regclass::bigint);
     may_wait boolean := true;
 BEGIN
     IF new_position IS NULL THEN
@@ -123,14 +128,14 @@ BEGIN
     END IF;
     IF NOT EXISTS (
         SELECT FROM pg_trigger
-        WHERE tgrelid = 'pyramid_positions'::regclass AND tgname = 'pyramid_guard' AND tgenabled <> 'D'
+        WHERE tgrelid = '@schema@.pyramid_positions'::regclass AND tgname = 'pyramid_guard' AND tgenabled <> 'D'
     ) THEN
         RAISE object_not_in_prerequisite_state USING MESSAGE =
             'the trigger of pyramid_positions is missing or disabled. Apply the migration of `pyramid sql` again';
     END IF;
 
     LOOP
-        SELECT position INTO stored FROM pyramid_positions WHERE name = cursor;
+        SELECT position INTO stored FROM @schema@.pyramid_positions WHERE name = cursor;
         matched := stored IS NOT DISTINCT FROM base;
         -- Probes, outdated pushes and position checks neither wait nor write.
         IF NOT matched OR positions = jsonb_build_object(cursor, stored) THEN
@@ -144,8 +149,8 @@ BEGIN
             RAISE lock_not_available USING MESSAGE = 'another push holds the position of ' || cursor;
         END IF;
         -- Even a push that may not wait ends an expired holder of the lock, and then tries once more.
-        PERFORM pyramid_expire(lock_key);
-        may_wait := pyramid_may_wait(lock_key);
+        PERFORM @schema@.pyramid_expire(lock_key);
+        may_wait := @schema@.pyramid_may_wait(lock_key);
         PERFORM pg_sleep(0.05);
     END LOOP;
 
@@ -155,19 +160,18 @@ BEGIN
     -- The position may have changed since the read above, so only this conditional write decides
     -- whether the push matches.
     IF base IS NULL THEN
-        INSERT INTO pyramid_positions (name, position) VALUES (cursor, new_position) ON CONFLICT DO NOTHING;
+        INSERT INTO @schema@.pyramid_positions (name, position) VALUES (cursor, new_position) ON CONFLICT DO NOTHING;
     ELSE
-        UPDATE pyramid_positions SET position = new_position WHERE name = cursor AND position = base;
+        UPDATE @schema@.pyramid_positions SET position = new_position WHERE name = cursor AND position = base;
     END IF;
     matched := FOUND;
 
-    IF matched THEN
+    IF matched AND positions - cursor <> '{}' THEN
         -- A push that splits a shard also has the positions of the new shards.
-        INSERT INTO pyramid_positions (name, position)
+        INSERT INTO @schema@.pyramid_positions (name, position)
         SELECT key, value FROM jsonb_each_text(positions - cursor)
         ON CONFLICT (name) DO UPDATE SET position = excluded.position;
-    ELSE
-        SELECT position INTO stored FROM pyramid_positions WHERE name = cursor;
+    ELSIF NOT matched THEN
+        SELECT position INTO stored FROM @schema@.pyramid_positions WHERE name = cursor;
     END IF;
 END $$;
-

@@ -1,8 +1,8 @@
--- The positions, and the functions that a handler calls. The functions keep the state of a push in the
+-- The positions, and what pyramid_begin and pyramid_finish do. The functions keep the state of a push in the
 -- transaction's settings pyramid.*. A migration can replace the functions between pyramid_begin and
 -- pyramid_finish, so a new revision must keep the meaning of these settings.
 
-PERFORM pyramid_create_table('pyramid_positions', $table$(
+PERFORM @schema@.pyramid_create_table('pyramid_positions', $table$(
     name text COLLATE "C" PRIMARY KEY,  -- The cursor of a push.
     position text NOT NULL              -- STREAM_ID:EPOCH:OFFSET
 )$table$);
@@ -12,28 +12,29 @@ PERFORM pyramid_create_table('pyramid_positions', $table$(
 -- `ticket` is the revision that the pusher needs, a dot, and a JSON object in Base64. In that object,
 -- `positions` maps each new position to a list of cursors, and each cursor is written without the
 -- `prefix` that all cursors share.
-CREATE OR REPLACE FUNCTION pyramid_begin(ticket text) RETURNS boolean
+CREATE OR REPLACE FUNCTION @schema@.pyramid_push_begin(ticket text) RETURNS boolean
 LANGUAGE plpgsql AS $$
 DECLARE
     needed_revision CONSTANT integer := substring(ticket FROM '^([0-9]{1,9})[.]');
     push jsonb;
     is_test boolean;
     matched boolean := false;
-    stored text;
+    positions jsonb;
+    result record;
     outcome text := 'outdated';
 BEGIN
     IF needed_revision IS NULL THEN
         RAISE invalid_parameter_value USING MESSAGE =
             'pyramid_begin needs the ticket of the push, which is the HTTP header Pyramid-Ticket or the gRPC field ticket';
     END IF;
-    IF needed_revision <= pyramid_revision() THEN
+    IF needed_revision <= @schema@.pyramid_revision() THEN
         push := convert_from(decode(split_part(ticket, '.', 2), 'base64'), 'UTF8');
     END IF;
     is_test := coalesce((push ->> 'is_test')::boolean, false);
 
     IF NOT is_test THEN
         IF current_setting('pyramid.outcome', true) <> '' THEN
-            PERFORM pyramid_end_shared_session();
+            PERFORM @schema@.pyramid_end_shared_session();
         END IF;
         -- Refuse a transaction that has already written. That write would be committed even if the
         -- position does not match.
@@ -49,20 +50,24 @@ BEGIN
     END IF;
 
     IF push IS NOT NULL THEN
-        PERFORM pyramid_limit_transaction((push ->> 'timeout_ms')::bigint);
-        SELECT * INTO matched, stored FROM pyramid_store_positions(
-            (push ->> 'prefix') || (push ->> 'cursor'),
-            push ->> 'base',
-            (SELECT jsonb_object_agg((push ->> 'prefix') || suffix, key)
-             FROM jsonb_each(push -> 'positions'), jsonb_array_elements_text(value) AS suffix)
-        );
-        outcome := CASE WHEN matched THEN 'accepted ' || (push ->> 'next') ELSE concat_ws(' ', 'stored', stored) END;
+        PERFORM @schema@.pyramid_limit_transaction((push ->> 'timeout_ms')::bigint);
+        -- Only a split has several positions, and a query costs more than an expression.
+        IF push -> 'positions' = jsonb_build_object(concat(push ->> 'next'), jsonb_build_array(push -> 'cursor')) THEN
+            positions := jsonb_build_object((push ->> 'prefix') || (push ->> 'cursor'), push -> 'next');
+        ELSE
+            SELECT jsonb_object_agg((push ->> 'prefix') || suffix, key) INTO positions
+            FROM jsonb_each(push -> 'positions'), jsonb_array_elements_text(value) AS suffix;
+        END IF;
+        result := @schema@.pyramid_store_positions((push ->> 'prefix') || (push ->> 'cursor'), push ->> 'base', positions);
+        matched := result.matched;
+        outcome := CASE WHEN matched THEN 'accepted ' || (push ->> 'next') ELSE concat_ws(' ', 'stored', result.stored) END;
     END IF;
 
     -- A rollback, also to a savepoint, undoes these settings together with the position.
     PERFORM set_config('pyramid.outcome', outcome, true),
             set_config('pyramid.matched_push', CASE WHEN matched THEN push::text ELSE '' END, true),
-            set_config('pyramid.begun_at', extract(epoch FROM statement_timestamp())::text, true),
+            set_config('pyramid.begun_at', timestamptz_send(statement_timestamp())::text, true),
+            set_config('pyramid.begun_in', '@schema@', true),
             set_config('pyramid.accepted_offset', '', true),
             set_config('pyramid.must_not_write', CASE WHEN matched OR is_test THEN 'off' ELSE 'on' END, true);
     -- Make the transaction read-only, so that a handler that ignores the result cannot apply the
@@ -73,16 +78,8 @@ BEGIN
     RETURN matched;
 END $$;
 
--- Declares that all records are applied, which allows the commit. Returns the response to the push.
-CREATE OR REPLACE FUNCTION pyramid_finish() RETURNS text
-LANGUAGE plpgsql AS $$
-BEGIN
-    RETURN pyramid_finish(before_offset => NULL);
-END $$;
-
--- Like pyramid_finish(), but declares that only the records before `before_offset` are applied. The
--- pusher sends the remaining records again.
-CREATE OR REPLACE FUNCTION pyramid_finish(before_offset bigint) RETURNS text
+-- Accepts the records before `before_offset`, or all records if that is NULL, and returns the response.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_push_finish(before_offset bigint) RETURNS text
 LANGUAGE plpgsql AS $$
 DECLARE
     push CONSTANT jsonb := nullif(current_setting('pyramid.matched_push', true), '');
@@ -93,7 +90,7 @@ DECLARE
 BEGIN
     -- Require that pyramid_begin has run in an earlier statement of this transaction. Under autocommit,
     -- one statement with both calls would commit the position without the records.
-    IF coalesce(current_setting('pyramid.begun_at', true), '') IN ('', extract(epoch FROM statement_timestamp())::text) THEN
+    IF coalesce(current_setting('pyramid.begun_at', true), '') IN ('', timestamptz_send(statement_timestamp())::text) THEN
         RAISE no_active_sql_transaction USING MESSAGE =
             'pyramid_finish needs an earlier pyramid_begin in the same transaction (sent separately, not as a batch). '
             || 'Turn autocommit off. After a rollback or a commit, fail the push instead of continuing. '
@@ -123,25 +120,15 @@ BEGIN
                 || ' is outside of this push';
         END IF;
         new_position := regexp_replace(push ->> 'next', '[0-9]+$', before_offset::text);
-        UPDATE pyramid_positions SET position = new_position WHERE name = (push ->> 'prefix') || (push ->> 'cursor');
+        UPDATE @schema@.pyramid_positions SET position = new_position
+        WHERE name = (push ->> 'prefix') || (push ->> 'cursor') AND coalesce(current_setting('pyramid.begun_in', true), '') IN ('', '@schema@');
+        IF NOT FOUND THEN
+            RAISE invalid_transaction_state USING MESSAGE =
+                'the schema @schema@ lacks the position that pyramid_begin has stored. If the search_path can change, call pyramid_begin '
+                || 'and pyramid_finish with the name of their schema';
+        END IF;
         PERFORM set_config('pyramid.outcome', 'accepted ' || new_position, true);
     END IF;
     PERFORM set_config('pyramid.is_unfinished', 'off', true), set_config('pyramid.accepted_offset', coalesce(accepted_offset, ''), true);
-    RETURN concat_ws(' ', 'pyramid', pyramid_revision(), current_setting('pyramid.outcome'));
+    RETURN concat_ws(' ', 'pyramid', @schema@.pyramid_revision(), current_setting('pyramid.outcome'));
 END $$;
-
--- Returns a ticket for the application's own tests, which pyramid_begin accepts once. A push with this
--- ticket may share a transaction with other pushes and with earlier writes. Such a push changes no
--- position of a subscription.
-CREATE OR REPLACE FUNCTION pyramid_test_ticket() RETURNS text
-LANGUAGE plpgsql AS $$
-DECLARE
-    next CONSTANT text := '1:0:9007199254740000';
-    push CONSTANT jsonb := jsonb_build_object(
-        'prefix', 'test ' || gen_random_uuid(), 'cursor', '', 'next', next, 'positions', jsonb_build_object(next, ARRAY['']),
-        'timeout_ms', 3600000, 'is_test', true
-    );
-BEGIN
-    RETURN '1.' || replace(encode(convert_to(push::text, 'UTF8'), 'base64'), chr(10), '');
-END $$;
-

@@ -1,0 +1,26 @@
+-- Gives their settings to the functions through which a call enters Pyramid's SQL. The functions that
+-- these call inherit the settings, and each setting costs a call some time.
+DECLARE
+    function record;
+BEGIN
+    FOR function IN
+        SELECT oid::regprocedure AS signature, string_agg(settings, ' ' ORDER BY settings) AS settings
+        FROM pg_proc JOIN (VALUES
+            -- A role that can write to any other schema on the path could overload a built-in function.
+            ('push_.*|schema_.*|guard|test_ticket|outbox_(insert|spell|refuse_hex|order|dequeue|set_target|start_afresh)|SENDING',
+                'SET search_path = pg_catalog, pg_temp'),
+            -- The statistics of a queue are always out of date, and can make a full scan look cheap.
+            ('outbox_(track|dequeue|set_target)|SENDING', 'SET enable_seqscan = off SET jit = off'),
+            -- lock_timeout stays below deadlock_timeout, so that in a deadlock with a TRUNCATE, the pusher
+            -- fails and the TRUNCATE continues.
+            -- Without row_security, a query fails if a policy could hide rows. The pusher would take a hidden
+            -- row for a deleted row, and never send it.
+            ('outbox_set_target|SENDING',
+                'SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET lock_timeout = 500 SET row_security = off')
+        ) AS listed (names, settings)
+        ON proname ~ ('^pyramid_(' || replace(names, 'SENDING', 'outbox_(poll|claim|next_batch|records|store_batches|discard|expire|scan)') || ')$')
+        WHERE pronamespace = '@schema@'::regnamespace GROUP BY oid
+    LOOP
+        EXECUTE 'ALTER ROUTINE ' || function.signature || ' ' || function.settings;
+    END LOOP;
+END;

@@ -1,0 +1,29 @@
+-- Upgrades the outbox's tables from revision 1. That needs a moment in which no transaction uses them.
+-- Publishing waits behind a lock that is only requested, so each attempt gives way soon.
+DECLARE
+    attempts_max CONSTANT integer := 30;
+    lock_timeout CONSTANT text := current_setting('lock_timeout');
+BEGIN
+    FOR attempt IN 1..attempts_max LOOP
+        EXIT WHEN to_regclass('@schema@.pyramid_outbox') IS NULL OR to_regprocedure('@schema@.pyramid_outbox_enqueue()') IS NULL
+            AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('@schema@.pyramid_outbox') AND attname = 'xact_id');
+        BEGIN
+            PERFORM set_config('lock_timeout', '300', true);
+            ALTER TABLE @schema@.pyramid_outbox ADD IF NOT EXISTS xact_id xid8, ADD IF NOT EXISTS xact_start timestamptz;
+            DROP TRIGGER IF EXISTS pyramid_outbox_order ON @schema@.pyramid_outbox_queue;
+            DROP TRIGGER IF EXISTS pyramid_outbox_enqueue ON @schema@.pyramid_outbox;
+            PERFORM set_config('lock_timeout', lock_timeout, true);
+            EXIT;
+        EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+            IF attempt = attempts_max THEN
+                RAISE lock_not_available USING MESSAGE =
+                    'Pyramid''s SQL was not upgraded, because a dump or a long transaction is using pyramid_outbox. '
+                    || 'Nothing has changed. Apply this file again when that has ended';
+            END IF;
+            PERFORM pg_sleep(1);
+        END;
+    END LOOP;
+    IF to_regprocedure('@schema@.pyramid_outbox_enqueue()') IS NOT NULL THEN
+        DROP FUNCTION @schema@.pyramid_outbox_enqueue();
+    END IF;
+END;
