@@ -26,6 +26,7 @@ add_target = @rustup target list --installed 2>/dev/null | grep -qx $(1) || rust
 
 include e2e/tools/tools.mk
 include e2e/tools/release/release.mk
+include e2e/tests/databases/released.mk
 
 .DEFAULT_GOAL := help
 .PHONY: help demo-programs build-with-demo demo demo-ha check fmt lint lint-scripts rustdoc audit docs reference build programs images test-images \
@@ -60,7 +61,8 @@ check: ## after each change: check the format, and run the affected unit and cra
 	[ -z "$$format" ] || echo "$$format" >&2; \
 	exit $$code
 
-lint: tools docs lint-scripts $(PYTHON) ## before you push: run the linters, and check compatibility, documentation, workflows and dependencies
+# The check of compatibility reads the SQL that the built CLI prints.
+lint: tools docs lint-scripts build $(PYTHON) ## before you push: run the linters, and check compatibility, documentation, workflows and dependencies
 	.tools/buf lint dataplane/protocol/proto
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/check.py
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/test_check.py

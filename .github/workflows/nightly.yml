@@ -40,6 +40,7 @@ jobs:
           - {id: clients, command: make clients-test, minutes: 60, tools: true, root: true}
           - {id: kafka, command: make kafka-test, minutes: 60, tools: true, root: true}
           - {id: databases, command: make databases-test, minutes: 180, tools: true, root: true}
+          - {id: released, command: make released-test, minutes: 90, tools: true, root: true}
           # Each run has its own 10,000 seeds to choose from, and a rerun repeats them.
           - {id: sim, command: "make sim FROM=${{ github.run_number }}0001", minutes: 240}
           - {id: fuzz, command: make fuzz, minutes: 75}
@@ -49,7 +50,7 @@ jobs:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
         with:
           persist-credentials: false
-          fetch-depth: ${{ matrix.id == 'upgrade' && '0' || '1' }}
+          fetch-depth: ${{ (matrix.id == 'upgrade' || matrix.id == 'released') && '0' || '1' }}
       - name: Find the previous release that is not a candidate, or this commit if there is none
         if: matrix.id == 'upgrade'
         run: echo "FROM=$(git describe --tags --match 'v*' --exclude '*-rc.*' --exclude "$GITHUB_REF_NAME" --abbrev=0 --always)" >>"$GITHUB_ENV"
@@ -86,7 +87,7 @@ jobs:
         if: matrix.id == 'test' || matrix.id == 'sim' || matrix.id == 'canaries'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends faketime
       - name: Install PostgreSQL
-        if: matrix.id == 'test' || matrix.id == 'torture' || matrix.id == 'cluster' || matrix.id == 'upgrade'
+        if: matrix.id == 'test' || matrix.id == 'torture' || matrix.id == 'cluster' || matrix.id == 'upgrade' || matrix.id == 'released'
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends postgresql
       - name: Install kcat and PostgreSQL
         if: matrix.id == 'kafka'
