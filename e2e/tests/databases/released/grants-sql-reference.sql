@@ -1,0 +1,1 @@
+GRANT SELECT, INSERT, UPDATE ON pyramid_positions TO app;
