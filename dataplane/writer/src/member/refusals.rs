@@ -153,12 +153,13 @@ pub(crate) fn wrong_cursor(name: &str, value: &str) -> Refusal {
 
 /// Returns the refusal for a new cursor in a stream that has lost its cursors.
 pub(crate) fn cursors_lost(stream: &str, name: &str) -> Refusal {
+    let stream = shell_quote(stream);
     Refusal::new(
         Reason::CursorsLost,
         format!(
             "the stream lost its cursors in a recovery, so starting again could repeat records; \
              as one of its managers, run `pyramid stream cursor set {stream} {} VALUE`; use `pyramid \
-             stream cursor allow-new` only after all lost cursors are set",
+             stream cursor allow-new {stream}` only after all lost cursors are set",
             shell_quote(name)
         ),
     )
@@ -167,7 +168,8 @@ pub(crate) fn cursors_lost(stream: &str, name: &str) -> Refusal {
 /// Returns the refusal for a cursor that `identity` does not own.
 pub(crate) fn cursor_denied(stream: &str, name: &str, owner: &str, identity: &str) -> Refusal {
     let quoted = shell_quote(name);
-    let command = format!("pyramid stream cursor set {stream} {quoted} --owner");
+    let arguments = format!("{} {quoted}", shell_quote(stream));
+    let command = format!("pyramid stream cursor set {arguments} --owner");
     let remedy = if is_outbox_cursor(name) {
         // The stream's namespace cannot name an owner of another tenant. Any appender can move a
         // cursor without an owner, so only the outbox of a guest gets that remedy.
@@ -177,7 +179,7 @@ pub(crate) fn cursor_denied(stream: &str, name: &str, owner: &str, identity: &st
         format!(
             "have an appender of the stream's own namespace, or one of the stream's managers, run \
              `{command} {new_owner}` if the owner has sent this outbox before, and otherwise \
-             `pyramid stream cursor rm {stream} {quoted}`"
+             `pyramid stream cursor rm {arguments}`"
         )
     } else {
         format!("use another name, or have one of the stream's managers run `{command} {identity}`")

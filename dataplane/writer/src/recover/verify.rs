@@ -98,6 +98,7 @@ impl Finding {
     /// know of the loss yet, and only a known loss can be accepted.
     fn lost(key: Option<&ObjectKey>, stream: &str, from: u64, to: u64) -> Self {
         let object = key.map_or("a chunk", ObjectKey::as_str);
+        let stream = pyramid_telemetry::terminal::shell_quote(stream);
         let message = format!(
             "{object} is missing or damaged, so offsets {from} to {to} (exclusive) of {stream} \
              cannot be read: restore it, or run `pyramid stream read {stream} --from {from}` \

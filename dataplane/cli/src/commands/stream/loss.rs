@@ -39,6 +39,7 @@ pub(super) async fn accept(
     let info = get_stream(&client, &name, access).await?;
     let json = json!({ "stream": name.as_str(), "accepted_record_count": info.lost_records });
     let Some(lost) = describe(&info) else {
+        let name = pyramid_telemetry::terminal::shell_quote(name.as_str());
         let text = format!(
             "{name} has no known loss to accept. The Writer notices a lost chunk when it is read: run \
              `pyramid stream read {name} --from N` for each offset that `pyramid verify` \
