@@ -15,6 +15,7 @@ GUIDE = (ROOT / "docs/guides/outbox.md").read_text()
 OUTBOX_TABLES = ", ".join(f"pyramid_outbox{it}" for it in ["", "_batches", "_lost", "_queue", "_settings", "_streams"])
 TO_CONSUMER = "--subscriptions=totals=http://127.0.0.1:8081/"
 CANNOT_SEND = "the outbox cannot send"
+COMMAND = "command to copy"
 BELOW_BOUND = "rows waited below the bound of the outbox's scans, and are sent late"
 SAMPLE = re.compile(r'(?m)^pyramid_pusher_outbox_(\w+)\{(.+)\} (\S+)$')
 
@@ -33,7 +34,8 @@ def headers_of(record):
 class Pusher:
     """A pusher for the Writer of `pyramid dev` in the directory `data`. `url` is None if the flags name the database."""
 
-    def __init__(self, test, url, *flags, streams="orders", node=None, writer=f"{HOST}:7400", data=".pyramid", tls=None, **options):
+    def __init__(self, test, url, *flags, streams="orders", node=None, writer=f"{HOST}:7400", data=".pyramid", tls=None,
+                 log_format="json", **options):
         self.test = test
         self.local_port = next(PORTS)
         self.ops = f"{node.address if node else HOST}:{next(PORTS)}"
@@ -41,7 +43,7 @@ class Pusher:
         with open(self.log, "w") as log:
             self.process = (node or test).start(
                 "pyramid-pusher", f"--writer={writer}", f"--tls={tls or data + '/tls/pusher'}", f"--store-dir={test.directory}/{data}/objects",
-                f"--local-listen=127.0.0.1:{self.local_port}", f"--ops-listen={self.ops}", "--log-format=json",
+                f"--local-listen=127.0.0.1:{self.local_port}", f"--ops-listen={self.ops}", f"--log-format={log_format}",
                 *([f"--outbox={streams}"] if streams else []), *([f"--outbox-url={url}"] if url else []), *flags, stderr=log, **options)
 
     def kill(self):
@@ -83,12 +85,14 @@ class Pusher:
         self.test.until(f"the pusher reports {reason}", lambda: self.metrics(stream).get("error") == reason)
         return self.wait_logged(CANNOT_SEND, reason=reason)["error"]
 
-    def wait_remedy(self, reason, function, stream="orders"):
-        """Returns the call of the function that the error with this reason advises."""
+    def wait_remedy(self, reason, word, stream="orders"):
+        """Returns the command with this word that the error with this reason advises."""
+        def commands():
+            return [it["command"] for it in self.events(COMMAND)
+                    if it.get("reason") == reason and it.get("stream", stream) == stream and word in it["command"]]
+
         self.test.until(f"the pusher reports {reason}", lambda: self.metrics(stream).get("error") == reason)
-        errors = [it["error"] for it in self.events(CANNOT_SEND) + self.events("the outbox needs attention")
-                  if it["reason"] == reason and it.get("stream") == stream]
-        return re.search(rf"SELECT \S+{function}\(.*?\)", errors[-1])[0]
+        return self.test.until(f"the pusher advises {word}", commands)[-1]
 
     def wait_idle(self, stream="orders"):
         idle = {"unsent_rows": 0, "oldest_unsent_age_seconds": 0, "paused": 0, "lost_transactions": 0}

@@ -107,6 +107,15 @@ class ConnectionTest(OutboxTest):
         self.server.admin.query("ALTER SYSTEM SET ssl = on")
         self.reload()
 
+    def serve_on_socket(self):
+        """Restarts the server with a Unix socket, and returns the socket's directory."""
+        self.server.crash()
+        (self.server.data / "pg_hba.conf").write_text("local all all scram-sha-256\nhost all app,postgres all trust\n")
+        sockets = self.server_directory()
+        server = self.start(program("postgres"), "-D", self.server.data, "-h", HOST, "-p", str(self.server.port), "-k", sockets, user=SERVER_USER)
+        self.wait_started(server, lambda: psycopg.pq.PGconn.ping(self.db.url.encode()) == psycopg.pq.Ping.OK)
+        return sockets
+
 
 class Tls(ConnectionTest):
     def test_default_verifies_the_issuer_and_the_name(self):
@@ -163,12 +172,7 @@ class Tls(ConnectionTest):
         self.assert_sends()
 
     def test_unix_socket_needs_no_tls(self):
-        self.server.crash()
-        (self.server.data / "pg_hba.conf").write_text("local all all scram-sha-256\nhost all app,postgres all trust\n")
-        sockets = self.server_directory()
-        server = self.start(program("postgres"), "-D", self.server.data, "-h", HOST, "-p", str(self.server.port), "-k", sockets, user=SERVER_USER)
-        self.wait_started(server, lambda: psycopg.pq.PGconn.ping(self.db.url.encode()) == psycopg.pq.Ping.OK)
-        self.assert_connects(self.uri(f"?host={sockets}"), has_tls=False)
+        self.assert_connects(self.uri(f"?host={self.serve_on_socket()}"), has_tls=False)
 
 
 class Logins(ConnectionTest):

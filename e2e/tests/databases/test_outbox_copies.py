@@ -206,7 +206,7 @@ class Copies(OutboxTest):
             self.db.migrate()
             self.publish("milk")
             pusher = self.start_pusher()
-            self.db.query(re.search("INSERT INTO .*", pusher.wait_error("IDENTITY_MISSING"))[0])
+            self.db.query(pusher.wait_remedy("IDENTITY_MISSING", "INSERT INTO"))
             self.wait_sent()
             pusher.kill()
         self.assert_stream("tea", "milk", "milk")

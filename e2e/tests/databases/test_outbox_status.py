@@ -160,7 +160,7 @@ class Status(StatusTest):
         pusher = self.start_pusher()
         self.db.query("SELECT tenant.pyramid_publish('orders', value => 'tea')")
         self.shows("ROWS_WAITING", r"stream tenant.orders has 1 row waiting for \d+[sm]")
-        self.assertIn("search_path", pusher.wait_logged("rows wait for a stream that this outbox does not send")["remedy"])
+        self.assertIn("schema=SCHEMA", pusher.wait_logged("rows wait for a stream that this outbox does not send")["remedy"])
         self.start_pusher(url=f"{self.db.url}?sslmode=disable&options=-csearch_path%3Dtenant")
         self.wait_for_records(1)
         self.shows("SENDING", "sending")

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use pyramid_protocol::Records;
 use pyramid_protocol::pb::v1::{Header, Record};
 
-use crate::status::Problem;
+use crate::problem::Problem;
 
 const TIME_HEADER: &str = "outbox-time-ms";
 const MARK_HEADER: &str = "outbox-mark";

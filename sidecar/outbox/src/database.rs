@@ -8,6 +8,7 @@
 //! that matches a call better.
 
 mod schema;
+mod statement;
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -15,25 +16,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::{Header, Record};
 use pyramid_runtime::text::error_chain;
-use tokio::time::Instant;
+use pyramid_sql::REVISION;
+use pyramid_telemetry::terminal::shell_quote;
+use tokio::time::{Instant, sleep};
 use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use crate::batch::{PendingBatch, Row, SentBatch};
 use crate::budget::{TimeBudget, Work};
-use crate::connection::{self, Connection};
+use crate::connection::{self, Connection, LoginId, RENEWAL_INTERVAL};
 use crate::duty::{Role, TableState};
+use crate::problem::{NOT_INSTALLED, Problem};
 use crate::round::Successor;
-use crate::status::{Backlog, NOT_INSTALLED, Problem};
+use crate::status::Backlog;
 
 /// The time after which the schema is looked up again, because a migration may have added an outbox.
 const SCHEMA_TTL: Duration = Duration::from_secs(20);
 
-/// The statements at the start of each message. The timeout ends a transaction whose client has
-/// stopped reading the result.
-const PREAMBLE: &str =
-    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL tcp_user_timeout = '10s';";
+/// The statement at the start of each message.
+const PREAMBLE: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;";
 
 /// A column with the seconds since the server has received the message. Unlike a time from the
 /// pusher's clock, it leaves out the network and the wait for the commit, which do not load the
@@ -62,8 +64,10 @@ pub(crate) struct Database {
 
 struct Session {
     connection: Connection,
-    /// The quoted name of the outbox's schema, and the time at which it was found.
-    schema: Option<(String, Instant)>,
+    /// The quoted name of the schema that the last successful lookup has chosen.
+    schema: String,
+    /// The login and the time of that lookup, unless a call has failed since.
+    lookup: Option<(LoginId, Instant)>,
     /// The outboxes in other schemas, which the same lookup has found.
     others: Vec<schema::Candidate>,
 }
@@ -83,8 +87,6 @@ pub(crate) struct Chain<'a> {
 /// The result of a poll.
 #[derive(Debug)]
 pub(crate) struct Poll {
-    /// The revision of Pyramid's SQL that is installed.
-    pub(crate) revision: u32,
     /// The identity of the database, which only an empty outbox lacks.
     pub(crate) database_id: Option<String>,
     pub(crate) streams: Vec<PolledStream>,
@@ -128,7 +130,8 @@ impl Database {
     pub(crate) fn new(connection: Connection) -> Self {
         let session = Session {
             connection,
-            schema: None,
+            schema: String::new(),
+            lookup: None,
             others: Vec::new(),
         };
         Self {
@@ -144,6 +147,20 @@ impl Database {
     /// Returns how long the next poll or round must wait.
     pub(crate) fn budget_delay(&self) -> Duration {
         self.budget.lock().delay(Instant::now())
+    }
+
+    /// Logs in again periodically, and so follows the URL to another server. That does not depend on
+    /// calls, which a throttled pusher makes rarely. Never returns.
+    pub(crate) async fn renew_connection(&self) {
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            let login = self.session.lock().await.connection.start_renewal();
+            if let Some(login) = login {
+                let renewal = login.await;
+                let mut session = self.session.lock().await;
+                session.connection.finish_renewal(renewal).await;
+            }
+        }
     }
 
     /// Returns the state of `streams`, in the given order. Each element of `streams` is a name and
@@ -163,7 +180,6 @@ impl Database {
         let first = reply.first()?;
         let streams = reply.rows.iter().map(|it| parse_poll(it, &reply.schema));
         Ok(Poll {
-            revision: required(first, "revision")?,
             database_id: optional(first, "database_id")?,
             streams: streams.collect::<Result<_, _>>()?,
         })
@@ -228,6 +244,9 @@ impl Database {
     }
 
     /// Returns what follows `cursor`, and forms a batch if rows are waiting.
+    ///
+    /// This is the only source of batches to send. The call always writes, also if the batch exists
+    /// already. So once it has succeeded, the batch and its rows are as durable as its own commit.
     pub(crate) async fn find_successor(
         &self,
         chain: Chain<'_>,
@@ -332,18 +351,19 @@ impl Database {
     /// waits five seconds for other connections to close, and then fails.
     pub(crate) async fn close_if_dropped(&self) -> Result<(), Problem> {
         let mut session = self.session.lock().await;
+        session.ensure_open().await?;
         let result = session.query(FIND_DROP).await;
         if !result
             .map_err(|error| session.handle_error(&error))?
             .is_empty()
         {
-            session.connection.close();
-            session.schema = None;
+            session.connection.close().await;
         }
         Ok(())
     }
 
-    /// Calls `pyramid_outbox_FUNCTION`.
+    /// Calls `pyramid_outbox_FUNCTION`. Each result is checked for its revision, because a pooler can
+    /// pass each call to another server.
     async fn call(&self, function: &'static str, arguments: &str) -> Result<Reply, Problem> {
         let mut session = self.session.lock().await;
         let schema = session.schema().await?;
@@ -354,6 +374,10 @@ impl Database {
         let started_at = Instant::now();
         match session.query(&statement).await {
             Ok(rows) => {
+                let revision = rows.first().map(|it| required::<u32>(it, "revision"));
+                if let Some(revision) = revision.transpose()?.filter(|it| *it < REVISION) {
+                    return Err(outdated(&schema, revision));
+                }
                 let seconds = rows.first().map(|it| required(it, "elapsed"));
                 let time = duration(seconds.transpose()?);
                 Ok(Reply { rows, schema, time })
@@ -387,26 +411,40 @@ impl Session {
         result
     }
 
+    async fn ensure_open(&mut self) -> Result<LoginId, Problem> {
+        let login = self.connection.ensure_open().await;
+        login.map_err(|error| self.handle_error(&error))
+    }
+
+    /// Connects if necessary, and returns the outbox's schema for the next call.
     async fn schema(&mut self) -> Result<String, Problem> {
-        if let Some((schema, found_at)) = &self.schema
-            && found_at.elapsed() < SCHEMA_TTL
-        {
-            return Ok(schema.clone());
+        let login = self.ensure_open().await?;
+        let is_current = |(id, at): (_, Instant)| id == login && at.elapsed() < SCHEMA_TTL;
+        if self.lookup.is_some_and(is_current) {
+            return Ok(self.schema.clone());
         }
-        let result = self.query(schema::FIND).await;
+        let named = self.connection.named_schemas().to_vec();
+        let result = self.query(&schema::find_query(&named)).await;
         let rows = result.map_err(|error| self.handle_error(&error))?;
         let candidates: Result<Vec<_>, _> = rows.iter().map(schema::Candidate::parse).collect();
         self.others = candidates?;
-        let schema = schema::choose(&self.others)?;
+        let schema = match named.as_slice() {
+            [] => schema::choose(&self.others)?,
+            named => schema::choose_named(&self.others, named)?,
+        };
         self.others.retain(|it| it.schema() != schema);
-        self.schema = Some((schema.clone(), Instant::now()));
+        if schema != self.schema {
+            tracing::info!(%schema, "using the outbox of this schema");
+            self.schema.clone_from(&schema);
+        }
+        self.lookup = Some((login, Instant::now()));
         Ok(schema)
     }
 
     /// Converts an error to a [`Problem`]. Also forgets the schema, because the next call may reach
     /// another server.
     fn handle_error(&mut self, error: &connection::Error) -> Problem {
-        self.schema = None;
+        self.lookup = None;
         let missing = [
             SqlState::UNDEFINED_FUNCTION,
             SqlState::UNDEFINED_TABLE,
@@ -414,7 +452,7 @@ impl Session {
             SqlState::UNDEFINED_OBJECT,
             SqlState::INVALID_SCHEMA_NAME,
         ];
-        match error.as_db_error() {
+        let problem = match error.as_db_error() {
             Some(error) if error.code().code() == IDENTITY_MISSING_CODE => {
                 Problem::new("IDENTITY_MISSING", error.message())
             }
@@ -426,6 +464,16 @@ impl Session {
                 not_installed(&format!("the outbox is incomplete: {cause}; {INSTALL}"))
             }
             Some(_) | None => Problem::new("DATABASE", error_chain(error)),
+        };
+        // Only a RAISE advises statements. Other errors can quote a row.
+        match error.as_db_error() {
+            Some(error) if error.routine() == Some("exec_stmt_raise") => {
+                let start = problem.message.find(error.message()).unwrap_or_default();
+                let found = statement::find(error.message()).into_iter();
+                let found = found.map(|(at, text)| (start + at.start..start + at.end, text));
+                problem.extract_commands(found.collect())
+            }
+            Some(_) | None => problem,
         }
     }
 }
@@ -463,8 +511,24 @@ fn batch_work(batch: &PendingBatch) -> Work {
 
 /// Returns the statement that lets this database send a stream's rows to `target`.
 fn allow_call(schema: &str, stream: &str, target: &str) -> String {
-    let stream = stream.replace('\'', "''");
-    format!("SELECT {schema}.pyramid_outbox_allow('{stream}', '{target}')")
+    let [stream, target] = [stream, target].map(statement::literal);
+    format!("SELECT {schema}.pyramid_outbox_allow({stream}, {target});")
+}
+
+/// Returns the problem of an outbox whose SQL has the older revision `installed`.
+fn outdated(schema: &str, installed: u32) -> Problem {
+    let select_schema = format!("SET LOCAL search_path = {schema}");
+    not_installed(&format!(
+        "the database has revision {installed} of Pyramid's SQL, but this pusher needs revision \
+         {REVISION}; with the CLI of version {}, run command 1, or see \
+         docs/guides/upgrade.md#upgrade-the-sql",
+        env!("CARGO_PKG_VERSION")
+    ))
+    .with_commands([format!(
+        "pyramid sql postgresql | psql --set ON_ERROR_STOP=1 --single-transaction --command {} \
+         --file - \"$DATABASE_URL\"",
+        shell_quote(&select_schema)
+    )])
 }
 
 fn parse_successor(
@@ -472,10 +536,10 @@ fn parse_successor(
     schema: &str,
     chain: Chain<'_>,
 ) -> Result<Successor, Problem> {
-    let allow = || allow_call(schema, chain.stream, chain.target);
-    let detach = format!(
-        "run SELECT {schema}.pyramid_outbox_detach() as the tables' owner, which deletes its unsent rows"
-    );
+    let detach_or_allow = || {
+        let detach = format!("SELECT {schema}.pyramid_outbox_detach();");
+        [detach, allow_call(schema, chain.stream, chain.target)]
+    };
     let text = |column| required::<String>(row, column);
     match text("outcome")?.as_str() {
         "batch" => Ok(Successor::Batch(PendingBatch {
@@ -501,13 +565,11 @@ fn parse_successor(
         "other_identity" => Ok(Successor::OtherIdentity),
         "other_target" => Err(Problem::new(
             DESTINATION_CHANGED,
-            format!(
-                "this outbox has sent to another stream, or to another Writer; if this database is \
-                 a copy, {detach}; if it is the original, and \
-                 should send to this stream, run {}",
-                allow()
-            ),
-        )),
+            "this outbox has sent to another stream, or to another Writer; if this database is a \
+             copy, run command 1 as the tables' owner, which deletes its unsent rows; if it is the \
+             original, and should send to this stream, run command 2",
+        )
+        .with_commands(detach_or_allow())),
         "other_stream" => Err(Problem::new(
             DESTINATION_CHANGED,
             format!(
@@ -518,13 +580,12 @@ fn parse_successor(
         )),
         "older_server" => Err(Problem::new(
             SECOND_DATABASE,
-            format!(
-                "an older database with the same identity is also sending, so this database has \
-                 stopped; if it is a copy, {detach}; if it is the \
-                 original or the new primary, stop the other database, and run {}",
-                allow()
-            ),
-        )),
+            "an older database with the same identity is also sending, so this database has \
+             stopped; if it is a copy, run command 1 as the tables' owner, which deletes its unsent \
+             rows; if it is the original or the new primary, stop the other database, and run \
+             command 2",
+        )
+        .with_commands(detach_or_allow())),
         _ => Err(unexpected("outcome")),
     }
 }
@@ -581,15 +642,13 @@ fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStream, Proble
         None => None,
     };
     let warning = match optional::<String>(row, "other_server")?.as_deref() {
-        Some("newer") => Some(Problem::new(
-            SECOND_DATABASE,
-            format!(
-                "a newer database with the same identity has also sent records, which \
+        Some("newer") => {
+            let allow = allow_call(schema, &stream, &required::<String>(row, "target")?);
+            let message = "a newer database with the same identity has also sent records, which \
                  pyramid_outbox_lost lists; this database continues to send; detach the copy, or \
-                 shut this database down if it is an old primary; to end this report, run {}",
-                allow_call(schema, &stream, &required::<String>(row, "target")?)
-            ),
-        )),
+                 shut this database down if it is an old primary; to end this report, run command 1";
+            Some(Problem::new(SECOND_DATABASE, message).with_commands([allow]))
+        }
         Some(_) | None => None,
     };
     Ok(PolledStream {

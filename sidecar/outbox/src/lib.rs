@@ -21,6 +21,7 @@ mod database;
 mod duty;
 mod expiry;
 mod poller;
+mod problem;
 mod reporter;
 mod round;
 mod sender;
@@ -32,7 +33,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join, join4};
+use futures::future::{BoxFuture, join, join5};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use pyramid_protocol::StreamName;
@@ -44,11 +45,12 @@ pub use crate::batch::is_own_record;
 use crate::connection::{Connection, Source};
 use crate::database::Database;
 use crate::poller::Poller;
+pub use crate::problem::Problem;
 use crate::reporter::Reporter;
 use crate::sender::Sender;
 use crate::shared::Shared;
 pub use crate::shared::{Host, Route};
-pub use crate::status::{Backlog, Problem, Status, StreamStatus};
+pub use crate::status::{Backlog, Status, StreamStatus};
 
 /// The maximum number of streams that one pusher sends.
 pub const STREAMS_MAX: usize = 256;
@@ -113,11 +115,12 @@ pub fn run(
             .map(|(stream, link)| Sender::new(&shared, stream.clone(), link).run().boxed())
             .collect();
         let reporter = Reporter::new(&shared, &config.streams);
-        let work = join4(
+        let work = join5(
             poller.run().boxed(),
             senders.collect::<()>(),
             reporter.report_own_streams().boxed(),
             reporter.watch_other_streams().boxed(),
+            shared.database.renew_connection().boxed(),
         );
         tokio::select! {
             biased;

@@ -15,10 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::Config;
 use crate::database::{Database, Poll, PolledStream};
 use crate::duty::{Role, TableState};
+use crate::problem::{Problem, ProblemLog};
 use crate::shared::Shared;
-use crate::status::{
-    DatabaseBacklog, NOT_INSTALLED, NamedSender, Problem, ProblemLog, Status, StreamBacklog,
-};
+use crate::status::{DatabaseBacklog, NamedSender, Status, StreamBacklog};
 
 /// The interval of a sender's polls right after a batch. The interval grows with the time since the
 /// batch.
@@ -53,10 +52,10 @@ const STANDBY_SCAN_FACTOR: u32 = 25;
 /// How long the pusher still counts as throttled after a wait, so that a scrape of the metrics sees
 /// the throttling.
 const THROTTLED_TIME_MIN: Duration = Duration::from_secs(30);
-const UNSERVED_REMEDY: &str = "add it to the outbox's streams, or correct \
-    the rows with UPDATE pyramid_outbox SET stream = 'RIGHT' WHERE stream = 'WRONG'";
+const UNSERVED_REMEDY: &str = "add it to the outbox's streams, or correct the column stream of \
+    its rows in pyramid_outbox";
 const OTHER_OUTBOX_REMEDY: &str = "the rows are in the outbox of another schema; run a pusher \
-    whose URL has options=-csearch_path%3DSCHEMA, and list the stream without the schema";
+    whose URL has schema=SCHEMA, and list the stream without the schema";
 
 /// What the last poll of a stream has found.
 #[derive(Clone, Debug)]
@@ -416,7 +415,7 @@ impl<'a> Poller<'a> {
 
     async fn poll(&mut self) -> Result<(), Problem> {
         let mut with_backlog = self.backlog_due_at() <= Instant::now();
-        // Claim only after a successful poll, which has checked the revision of the SQL.
+        // Claim only after a successful poll, so that an older revision of the SQL gets no write.
         if self.backlog_polled_at.is_some() {
             with_backlog |= self.claim(with_backlog).await?;
         }
@@ -438,10 +437,6 @@ impl<'a> Poller<'a> {
             return Ok(());
         }
         let poll = self.database.poll(&arguments, with_backlog).await?;
-        if poll.revision < pyramid_sql::REVISION {
-            let advice = pyramid_sql::upgrade_advice(poll.revision);
-            return Err(Problem::new(NOT_INSTALLED, advice));
-        }
         self.check_identity(&poll);
         let streams = (self.streams.iter_mut().zip(due)).filter(|(_, is_due)| *is_due);
         for ((stream, _), polled) in streams.zip(&poll.streams) {
@@ -629,6 +624,7 @@ impl<'a> Poller<'a> {
             tracing::warn!(
                 stream,
                 remedy,
+                guide = "docs/guides/outbox.md#rows-for-another-stream",
                 "rows wait for a stream that this outbox does not send"
             );
         }

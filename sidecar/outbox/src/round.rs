@@ -19,7 +19,7 @@ use std::mem::take;
 use std::ops::Range;
 
 use crate::batch::{self, PendingBatch, SentBatch};
-use crate::status::Problem;
+use crate::problem::Problem;
 
 /// The reason that a round reports if it cannot find out which rows were sent.
 pub(crate) const CURSOR_UNKNOWN: &str = "CURSOR_UNKNOWN";

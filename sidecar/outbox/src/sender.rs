@@ -20,11 +20,11 @@ use crate::database::Chain;
 use crate::duty::{Role, Scheduler, has_work};
 use crate::expiry::ArchiveTracker;
 use crate::poller::{Activity, LastPoll, PollerLink, StreamPoll};
+use crate::problem::{Problem, ProblemLog};
 use crate::round::{Action, CURSOR_UNKNOWN, Event, Outcome, Round};
 use crate::sender::scan::Scan;
 use crate::sender::target::{Position, Target, get_stream};
 use crate::shared::{Route, Shared};
-use crate::status::{Problem, ProblemLog};
 
 /// The longest time between two turns, so that a pause is seen even while polls are rare.
 const TURN_INTERVAL_MAX: Duration = Duration::from_millis(2200);
@@ -464,6 +464,7 @@ impl<'a> Sender<'a> {
                     error = problem.message.as_str(),
                     "cannot delete old rows of the outbox"
                 );
+                problem.warn_of_commands(Some(self.stream.as_str()));
             }
             if problem.reason == "DATABASE" {
                 self.expiry_failure = Some((problem, since.unwrap_or_else(Instant::now)));

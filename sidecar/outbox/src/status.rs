@@ -5,22 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::outbox::{NOT_LISTED, is_transient};
-use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
+use pyramid_protocol::outbox::NOT_LISTED;
+use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_runtime::millis;
 use tokio::time::Instant;
 
-const GUIDE: &str = "docs/guides/outbox.md#if-the-outbox-stops";
-
-/// The reason of an outbox whose tables or functions are missing or incomplete.
-pub(crate) const NOT_INSTALLED: &str = "NOT_INSTALLED";
+use crate::problem::{NOT_INSTALLED, Problem};
 
 /// From this age on, a poll no longer proves that no row is late. A poll gets this old only if the
 /// pusher is throttled, or if the database is slow to respond.
 const GOOD_NEWS_TTL: Duration = Duration::from_secs(5);
-
-/// The time after which a lasting problem is logged again.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The current state of an outbox. Clones share the state.
 #[derive(Clone, Debug, Default)]
@@ -141,41 +135,6 @@ impl Backlog {
             oldest_age_ms: millis(self.oldest_age),
             lost_transactions: self.lost_transactions,
         }
-    }
-}
-
-/// An error that keeps rows from being sent.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    /// A stable name, such as `ROW_INVALID` or the reason of a Writer's refusal.
-    pub reason: &'static str,
-    /// What has happened and what to do. It contains no credentials.
-    pub message: String,
-}
-
-impl Problem {
-    pub(crate) fn new(reason: &'static str, message: impl Into<String>) -> Self {
-        Self {
-            reason,
-            message: message.into(),
-        }
-    }
-
-    /// Returns whether the problem normally ends by itself within seconds.
-    pub(crate) fn is_transient(&self) -> bool {
-        is_transient(self.reason)
-    }
-}
-
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Self {
-        Self::new(refusal.reason().as_str_name(), refusal.message)
-    }
-}
-
-impl From<pyramid_client::connection::Error> for Problem {
-    fn from(error: pyramid_client::connection::Error) -> Self {
-        error.into_refusal().into()
     }
 }
 
@@ -393,69 +352,6 @@ impl Status {
         }
         reports.poll_error = result.as_ref().err().map(|it| (it.clone(), Instant::now()));
         reports.database_backlog = result.ok();
-    }
-}
-
-/// Limits the log of a recurring problem to one line per reason and minute.
-#[derive(Debug, Default)]
-pub(crate) struct ProblemLog {
-    last: Option<(&'static str, Instant)>,
-}
-
-impl ProblemLog {
-    /// Records an occurrence, and returns whether it should be logged.
-    pub(crate) fn admit(&mut self, reason: &'static str) -> bool {
-        let is_repeated = self
-            .last
-            .is_some_and(|(last, at)| last == reason && at.elapsed() < LOG_INTERVAL);
-        if !is_repeated {
-            self.last = Some((reason, Instant::now()));
-        }
-        !is_repeated
-    }
-
-    /// Logs a problem of one stream, or of the whole database.
-    pub(crate) fn warn(&mut self, stream: Option<&str>, problem: &Problem) {
-        let reason = problem.reason;
-        if self.admit(reason) {
-            let error = problem.message.as_str();
-            tracing::warn!(
-                stream,
-                reason,
-                error,
-                guide = GUIDE,
-                "the outbox cannot send"
-            );
-        }
-    }
-
-    /// Logs a problem of the database that a normal start can have.
-    pub(crate) fn info(&mut self, problem: &Problem) {
-        let reason = problem.reason;
-        if self.admit(reason) {
-            let error = problem.message.as_str();
-            tracing::info!(reason, error, guide = GUIDE, "the outbox cannot send");
-        }
-    }
-
-    /// Logs a problem that does not stop the stream.
-    pub(crate) fn warn_while_sending(&mut self, stream: &str, problem: &Problem) {
-        let reason = problem.reason;
-        if self.admit(reason) {
-            let error = problem.message.as_str();
-            tracing::error!(
-                stream,
-                reason,
-                error,
-                guide = GUIDE,
-                "the outbox needs attention"
-            );
-        }
-    }
-
-    /// Forgets the current problem, so that the next problem is logged at once.
-    pub(crate) fn clear(&mut self) {
-        self.last = None;
     }
 }
 

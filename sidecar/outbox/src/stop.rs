@@ -6,7 +6,8 @@ use std::time::Duration;
 use pyramid_protocol::outbox::COUNTED_ROWS_MAX;
 use tokio::time::Instant;
 
-use crate::status::{Problem, SenderProgress};
+use crate::problem::Problem;
+use crate::status::SenderProgress;
 
 /// The pusher gives up on a stream that has not advanced for this long. Electing a new leader of
 /// the Writer takes less time.
@@ -59,6 +60,9 @@ impl SenderProgress {
             guide = "docs/guides/outbox.md#publish-from-a-job",
             "the outbox stops with unsent rows, which wait for another Pod"
         );
+        if let Some((problem, _)) = self.error.as_ref().filter(|_| !self.is_paused) {
+            problem.warn_of_commands(Some(stream));
+        }
     }
 }
 

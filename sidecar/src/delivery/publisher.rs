@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use pyramid_protocol::{Position, Shard};
+use pyramid_telemetry::{commands, log_commands};
 use tokio::time::Instant;
+use tracing::Level;
 
 use super::action::Effect;
 use super::context::WorkerContext;
@@ -79,6 +81,8 @@ impl Publisher {
             Effect::Halted { is_shared } => {
                 if !is_shared || self.admit(&format!("{} {state:?}", stream.stream)) {
                     tracing::error!(%stream, subscription, "stream halted: {message}");
+                    let commands = commands::in_backticks(message);
+                    log_commands!(Level::INFO, commands, %stream, subscription);
                 }
             }
             Effect::Started { at, reason } => self.key.log_start(at, reason),

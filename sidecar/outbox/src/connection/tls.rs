@@ -1,36 +1,25 @@
-//! Whether a connection uses TLS, and how it verifies the server.
+//! Whether a connection uses TLS, and what its errors mean.
 //!
-//! Each `sslmode` means what it means in libpq. Only the default differs: libpq verifies nothing.
+//! No `sslmode` is weaker than in libpq. The default is stronger: libpq verifies nothing.
 
 use std::error::Error as _;
 use std::io;
 use std::sync::Arc;
 
 use pyramid_runtime::text::error_chain;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
+use rustls::crypto::ring;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use rustls::version::{TLS12, TLS13};
+use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore};
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
-use x509_cert::der::{Decode as _, Encode as _};
 
-use super::url::{Server, TlsMode, Url};
+use super::certificate::{Defect, Verification, Verifier};
+use super::settings::{CA_ADVICE, Settings};
+use super::url::{RootCertificates, Server, TlsMode, Url};
 
-pub(super) const CA_ADVICE: &str = "put the database's CA into the key ca.crt of a Secret in pyramid.dev/outbox-secret (with CloudNativePG, add the Secret CLUSTER-ca), or outside Kubernetes set sslrootcert=FILE in the URL";
-
-/// What is checked in the server's certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verification {
-    Nothing,
-    Issuer,
-    IssuerAndName,
-}
+const ALGORITHMS_ADVICE: &str = "the pusher supports RSA keys of 2048 to 8192 bits, P-256, P-384 and Ed25519, with SHA-256 or stronger, but not P-521, Ed448 or SHA-1; check the keys and signatures of the server's certificates, and the server's ssl_ciphers and ssl_ecdh_curve";
 
 /// How to connect to one host.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,13 +31,18 @@ pub(super) struct Policy {
 
 impl Policy {
     pub(super) fn new(url: &Url, server: &Server, has_ca: bool) -> Result<Self, String> {
+        let wants_system_roots = url.roots == Some(RootCertificates::System);
+        let wants_tls = has_ca || wants_system_roots || url.wants_direct_tls;
         let mode = match url.tls_mode {
             _ if server.is_socket() => TlsMode::Disable,
-            Some(mode) if url.wants_system_roots && mode != TlsMode::VerifyFull => {
+            Some(mode) if wants_system_roots && mode != TlsMode::VerifyFull => {
                 return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
             }
+            Some(TlsMode::Disable | TlsMode::Allow | TlsMode::Prefer) if url.wants_direct_tls => {
+                return Err("sslnegotiation=direct needs sslmode=require or stronger".to_owned());
+            }
             Some(mode) => mode,
-            None if server.is_loopback() && !has_ca && !url.wants_system_roots => TlsMode::Prefer,
+            None if server.is_loopback() && !wants_tls => TlsMode::Prefer,
             None => TlsMode::VerifyFull,
         };
         let attempts: &[SslMode] = match mode {
@@ -73,155 +67,103 @@ impl Policy {
     }
 }
 
-/// Returns a connector that trusts the certificates in `ca`, or else the system's.
+/// Returns a connector that trusts the user's CA file, or else the system's certificates.
 pub(super) async fn connector(
     verification: Verification,
-    ca: Option<&[u8]>,
+    settings: &Settings,
 ) -> Result<MakeRustlsConnect, String> {
-    let mut roots = RootCertStore::empty();
-    let mut trusted = Vec::new();
-    match ca {
-        _ if verification == Verification::Nothing => {}
-        Some(pem) => {
-            trusted.extend(CertificateDer::pem_slice_iter(pem).flatten());
-            roots.add_parsable_certificates(trusted.iter().cloned());
-            if roots.is_empty() {
+    let trusted = match &settings.ca {
+        _ if verification == Verification::Nothing => Vec::new(),
+        Some(ca) => {
+            let trusted: Vec<_> = CertificateDer::pem_slice_iter(&ca.pem).flatten().collect();
+            let (count, _) = RootCertStore::empty().add_parsable_certificates(trusted.clone());
+            if count == 0 {
                 return Err(format!(
                     "the CA file has no certificate in PEM format: {CA_ADVICE}"
                 ));
             }
+            trusted
         }
         None => {
             let system = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await;
-            roots.add_parsable_certificates(system.map_err(|it| it.to_string())?.certs);
+            system.map_err(|it| it.to_string())?.certs
         }
-    }
+    };
     let provider = ring::default_provider();
     let verifier = Verifier {
         verification,
-        roots,
         trusted,
+        needs_root: (settings.ca.as_ref()).map_or(settings.url.roots.is_some(), |it| it.needs_root),
         algorithms: provider.signature_verification_algorithms,
     };
-    let config = ClientConfig::builder_with_provider(Arc::new(provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|it| it.to_string())?
+    let versions = [(2, &TLS12), (3, &TLS13)].into_iter();
+    let allowed = versions.filter(|(minor, _)| settings.url.allows_tls_version(*minor));
+    let allowed: Vec<_> = allowed.map(|(_, version)| version).collect();
+    let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&allowed)
+        .map_err(|_| "ssl_min_protocol_version and ssl_max_protocol_version must allow TLSv1.2 or TLSv1.3")?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
+    config.enable_sni = !settings.url.omits_sni;
     Ok(MakeRustlsConnect::new(config))
 }
 
 /// Returns the error of a failed handshake.
-pub(super) fn cause(error: &tokio_postgres::Error) -> Option<&rustls::Error> {
+fn cause(error: &tokio_postgres::Error) -> Option<&rustls::Error> {
     let error: &io::Error = error.source()?.downcast_ref()?;
     error.get_ref()?.downcast_ref()
 }
 
-/// Returns what a user can do about an error of TLS.
-pub(super) fn advice(error: &tokio_postgres::Error) -> Option<&'static str> {
-    match cause(error) {
-        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
-            ..
-        })) => Some("use a host that the certificate names, or add sslmode=verify-ca to the URL"),
+/// Returns whether `sslmode=prefer` may continue without TLS. That needs an error that libpq would
+/// have too. After other errors, such as an unsupported key, libpq may well have used TLS.
+pub(super) fn allows_plain_text(error: &tokio_postgres::Error) -> bool {
+    matches!(
+        cause(error),
         Some(rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer
-            | CertificateError::BadSignature
-            | CertificateError::Other(_),
-        )) => Some(CA_ADVICE),
+                | CertificateError::BadSignature
+                | CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYetContext { .. }
+                | CertificateError::InvalidPurposeContext { .. }
+        ))
+    )
+}
+
+/// Describes an error of TLS with its remedy. Returns `None` if the error needs no remedy, or has none.
+pub(super) fn explain(error: &tokio_postgres::Error) -> Option<String> {
+    let text = error_chain(error);
+    let advice = match cause(error) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) => {
+            return other.0.downcast_ref().map(Defect::to_string);
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+            ..
+        })) => {
+            "use a host that the certificate names in its subjectAltName, because the common name does not count, or add sslmode=verify-ca to the URL"
+        }
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) => CA_ADVICE,
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        )) => {
+            return Some(format!(
+                "a certificate of the server has an unsupported signature: {ALGORITHMS_ADVICE}"
+            ));
+        }
+        Some(rustls::Error::AlertReceived(AlertDescription::HandshakeFailure)) => ALGORITHMS_ADVICE,
+        Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion)) => {
+            "the server and the URL must both allow TLSv1.2 or both allow TLSv1.3; check their ssl_min_protocol_version and ssl_max_protocol_version"
+        }
         // The driver has no type for this error.
-        None if error_chain(error).ends_with("server does not support TLS") => Some(
-            "enable TLS in the database, or set sslmode=disable in the URL if the network is trusted",
-        ),
-        _ => None,
-    }
-}
-
-/// Applies a [`Verification`]. The server must always prove that it has the key of its certificate,
-/// because SCRAM's channel binding relies on that.
-#[derive(Debug)]
-struct Verifier {
-    verification: Verification,
-    roots: RootCertStore,
-    /// The certificates of the user's CA file.
-    trusted: Vec<CertificateDer<'static>>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.verification == Verification::Nothing {
-            return Ok(ServerCertVerified::assertion());
+        None if text.ends_with("server does not support TLS") => {
+            "enable TLS in the database, or set sslmode=disable in the URL if the network is trusted"
         }
-        let certificate = ParsedCertificate::try_from(end_entity)?;
-        match verify_server_cert_signed_by_trust_anchor(
-            &certificate,
-            &self.roots,
-            intermediates,
-            now,
-            self.algorithms.all,
-        ) {
-            // A certificate from `openssl req -x509` is its own CA, which rustls refuses. Accept
-            // the certificate if it is in the user's CA file. rustls has already checked the dates
-            // when it returns this error.
-            Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
-                if self
-                    .trusted
-                    .iter()
-                    .any(|it| it.as_ref() == end_entity.as_ref()) => {}
-            result => result?,
-        }
-        if self.verification == Verification::IssuerAndName {
-            verify_server_name(&certificate, server_name)?;
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        if ParsedCertificate::try_from(certificate).is_ok() {
-            return crypto::verify_tls13_signature(
-                message,
-                certificate,
-                signature,
-                &self.algorithms,
-            );
-        }
-        // rustls cannot parse X.509 version 1, which the commands in PostgreSQL's manual create.
-        let key = x509_cert::Certificate::from_der(certificate)
-            .and_then(|it| it.tbs_certificate.subject_public_key_info.to_der())
-            .map_err(|_| CertificateError::BadEncoding)?;
-        crypto::verify_tls13_signature_with_raw_key(
-            message,
-            &key.into(),
-            signature,
-            &self.algorithms,
-        )
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+        _ => return None,
+    };
+    Some(format!("{text}: {advice}"))
 }
 
 #[cfg(test)]
@@ -243,6 +185,7 @@ mod tests {
             "10.0.0.1",
             "localhost.example.com",
             "localhost?sslrootcert=system",
+            "localhost?sslnegotiation=direct",
         ] {
             assert_eq!(policy(address, false), "[Require] IssuerAndName");
         }
@@ -256,6 +199,7 @@ mod tests {
     #[test]
     fn explicit_modes_mean_the_same_as_in_libpq() {
         let weak = "sslrootcert=system needs sslmode=verify-full";
+        let direct = "sslnegotiation=direct needs sslmode=require or stronger";
         for (mode, without_ca, with_ca) in [
             ("disable", "[Disable] Nothing", "[Disable] Nothing"),
             (
@@ -280,6 +224,12 @@ mod tests {
                 "[Require] IssuerAndName",
             ),
             ("require&sslrootcert=system", weak, weak),
+            ("prefer&sslnegotiation=direct", direct, direct),
+            (
+                "require&sslnegotiation=direct",
+                "[Require] Nothing",
+                "[Require] Issuer",
+            ),
         ] {
             let address = format!("db?sslmode={mode}");
             assert_eq!(policy(&address, false), without_ca, "{mode}");

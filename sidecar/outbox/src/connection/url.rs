@@ -11,6 +11,8 @@ use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
 use tokio_postgres::config::ChannelBinding;
 
+use super::options::Options;
+
 const DEFAULT_PORT: u16 = 5432;
 
 /// Parameters that tune an application's own connections. The outbox ignores them, so that it can
@@ -26,7 +28,6 @@ const IGNORED_PARAMETERS: &[&str] = &[
     "keepalives_idle",
     "keepalives_interval",
     "load_balance_hosts",
-    "sslnegotiation",
     "target_session_attrs",
     "tcp_user_timeout",
     // Prisma and Supabase
@@ -36,6 +37,22 @@ const IGNORED_PARAMETERS: &[&str] = &[
     "socket_timeout",
     "statement_cache_size",
     "supa",
+];
+
+/// Parameters of libpq that the pusher lacks, each with a value that turns its feature off.
+const UNUSED_FEATURES: &[(&str, &str)] = &[
+    ("gssencmode", "disable"),
+    ("gssencmode", "prefer"),
+    ("hostaddr", ""),
+    ("require_auth", ""),
+    ("sslcert", ""),
+    ("sslcertmode", "allow"),
+    ("sslcertmode", "disable"),
+    ("sslcompression", "0"),
+    ("sslcrl", ""),
+    ("sslcrldir", ""),
+    ("sslkey", ""),
+    ("sslpassword", ""),
 ];
 
 const ENCODING_ADVICE: &str = "percent-encode special characters, such as @ (%40), / (%2F), ? (%3F) and & (%26), in the user and the password";
@@ -49,6 +66,13 @@ pub(super) enum TlsMode {
     Require,
     VerifyCa,
     VerifyFull,
+}
+
+/// The value of `sslrootcert`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum RootCertificates {
+    System,
+    File(PathBuf),
 }
 
 /// One of the hosts of a URL.
@@ -83,10 +107,15 @@ pub(super) struct Url {
     /// At least one host, in the order in which to try them.
     pub(super) servers: Vec<Server>,
     pub(super) tls_mode: Option<TlsMode>,
-    pub(super) ca_file: Option<PathBuf>,
-    /// Whether `sslrootcert` is `system`.
-    pub(super) wants_system_roots: bool,
+    pub(super) roots: Option<RootCertificates>,
+    /// Whether `sslnegotiation` is `direct`. The pusher negotiates as usual, but then requires TLS.
+    pub(super) wants_direct_tls: bool,
+    pub(super) omits_sni: bool,
+    /// The limits of the minor version of TLS.
+    tls_version_min: Option<u8>,
+    tls_version_max: Option<u8>,
     schema: Option<String>,
+    options: Options,
 }
 
 impl Url {
@@ -121,21 +150,29 @@ impl Url {
             may_be_in_password |= *is_in_query && name == "password";
         }
         url.servers = servers(hosts, ports)?;
+        if !url.options.rest.is_empty() {
+            url.login.options(&url.options.rest);
+        }
         Ok(url)
     }
 
     /// Applies a parameter, and returns whether it is supported.
     fn set(&mut self, name: &str, value: &str) -> Result<bool, String> {
         match (name, value) {
-            ("user" | "password" | "dbname" | "schema" | "sslrootcert", "")
-            | ("gssencmode", "disable" | "prefer") => {}
+            ("user" | "password" | "dbname" | "schema", "") => {}
+            _ if UNUSED_FEATURES.contains(&(name, value)) => {}
             ("user", _) => _ = self.login.user(value),
             ("password", _) => _ = self.login.password(value),
             ("dbname", _) => _ = self.login.dbname(value),
-            ("options", _) => _ = self.login.options(value),
+            ("options", _) => self.options = Options::parse(value)?,
             ("schema", _) => self.schema = Some(value.to_owned()),
-            ("sslrootcert", "system") => self.wants_system_roots = true,
-            ("sslrootcert", _) => self.ca_file = Some(value.into()),
+            ("sslrootcert", "") => self.roots = None,
+            ("sslrootcert", "system") => self.roots = Some(RootCertificates::System),
+            ("sslrootcert", _) => self.roots = Some(RootCertificates::File(value.into())),
+            ("sslnegotiation", _) => self.wants_direct_tls = value == "direct",
+            ("sslsni", _) => self.omits_sni = !value.starts_with('1'),
+            ("ssl_min_protocol_version", _) => self.tls_version_min = tls_version(name, value)?,
+            ("ssl_max_protocol_version", _) => self.tls_version_max = tls_version(name, value)?,
             ("ssl", "true") => self.tls_mode = Some(TlsMode::Require),
             ("sslmode", _) => {
                 self.tls_mode = Some(match value {
@@ -169,16 +206,35 @@ impl Url {
         Ok(true)
     }
 
-    /// Makes statements use the schema that Prisma's parameter `schema` names. The search path is
-    /// set in each transaction, because a pooler would refuse it as an option of the connection.
-    pub(super) fn with_search_path(&self, sql: &str) -> String {
+    /// Returns the only schemas in which the outbox may be, in order and without quotes. The list is
+    /// empty if the URL names no schema.
+    pub(super) fn schemas(&self) -> &[String] {
         match &self.schema {
-            Some(schema) => format!(
-                "SET LOCAL search_path = \"{}\"; {sql}",
-                schema.replace('"', "\"\"")
-            ),
-            None => sql.to_owned(),
+            Some(schema) => std::slice::from_ref(schema),
+            None => &self.options.search_path,
         }
+    }
+
+    pub(super) fn may_use_tls(&self) -> bool {
+        self.tls_mode != Some(TlsMode::Disable) && !self.servers.iter().all(Server::is_socket)
+    }
+
+    /// Returns whether the URL allows TLS 1.`minor`.
+    pub(super) fn allows_tls_version(&self, minor: u8) -> bool {
+        self.tls_version_min.is_none_or(|it| it <= minor)
+            && self.tls_version_max.is_none_or(|it| minor <= it)
+    }
+}
+
+/// Returns the minor version in the value of the parameter `name`.
+fn tls_version(name: &str, value: &str) -> Result<Option<u8>, String> {
+    match value.to_ascii_lowercase().as_str() {
+        "" => Ok(None),
+        "tlsv1" => Ok(Some(0)),
+        "tlsv1.1" => Ok(Some(1)),
+        "tlsv1.2" => Ok(Some(2)),
+        "tlsv1.3" => Ok(Some(3)),
+        _ => Err(format!("{name} must be TLSv1.2 or TLSv1.3")),
     }
 }
 
@@ -336,10 +392,23 @@ mod tests {
         .unwrap();
         assert_eq!(url.login.get_channel_binding(), ChannelBinding::Require);
         assert_eq!(url.login.get_options(), Some("endpoint=ep-1"));
-        assert_eq!(
-            url.with_search_path("SELECT 1"),
-            r#"SET LOCAL search_path = "a""b"; SELECT 1"#
-        );
+        assert_eq!(url.schemas(), ["a\"b"]);
+    }
+
+    #[test]
+    fn search_path_is_not_sent_to_the_server() {
+        for (query, schemas) in [
+            ("", &[][..]),
+            ("options=-csearch_path%3Da,b", &["a", "b"]),
+            ("options=-c%20search_path=a&schema=B", &["B"]),
+            ("schema=B&options=-c%20search_path=a", &["B"]),
+            ("options=-e&options=--search_path=a", &["a"]),
+            ("options=--search_path=a&options=", &[]),
+        ] {
+            let url = Url::parse(&format!("postgres://db?{query}")).unwrap();
+            assert_eq!(url.schemas(), schemas, "{query}");
+            assert_eq!(url.login.get_options(), None, "{query}");
+        }
     }
 
     #[test]
@@ -356,6 +425,12 @@ mod tests {
             ("postgres://db?sslmode", "a parameter has no value"),
             ("postgres://db?sslmode=verify", "sslmode must be"),
             ("postgres://db?sslcert=a.pem", "client certificates are"),
+            ("postgres://db?sslcrl=a.crl", "the parameter \"sslcrl\" is"),
+            (
+                "postgres://db?ssl_min_protocol_version=1.3",
+                "ssl_min_protocol_version must be",
+            ),
+            ("postgres://db?options=--search_path=a,", "search_path in"),
             (
                 "postgres://app:pw@db?ssl_mode=require",
                 "the parameter \"ssl_mode\" is",

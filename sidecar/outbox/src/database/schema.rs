@@ -3,14 +3,12 @@
 
 use tokio_postgres::SimpleQueryRow;
 
-use super::{INSTALL, flag, not_installed, required};
-use crate::status::Problem;
+use super::{INSTALL, array, flag, not_installed, required, statement};
+use crate::problem::Problem;
 
-/// Lists the schemas that have an outbox, in the order of the role's `search_path`. The first
-/// statement saves that path in a setting, so that the query itself can run with a safe path.
-pub(super) const FIND: &str = "\
-    SELECT WHERE pg_catalog.set_config('pyramid.schemas'::pg_catalog.text, \
-        pg_catalog.current_schemas(false)::pg_catalog.text, true) IS NULL; \
+/// Lists the schemas that have an outbox, in the order of the path in the setting `pyramid.schemas`.
+/// With that setting, the query itself can run with a safe `search_path`.
+const FIND: &str = "\
     SET LOCAL search_path = pg_catalog, pg_temp; \
     SELECT quote_ident(nspname) AS schema, proowner::regrole AS owner, place IS NOT NULL AS is_on_path, \
         proowner = datdba OR pg_has_role(proowner, r.oid, 'MEMBER') \
@@ -28,6 +26,24 @@ pub(super) const FIND: &str = "\
 /// The number of other outboxes whose rows a pusher counts. [`FIND`] returns one further outbox, so
 /// the pusher notices if there are more.
 pub(super) const OTHERS_MAX: usize = 10;
+
+/// Returns the query for the [candidates](Candidate). Their path is `named`, or the role's
+/// `search_path` if the URL names no schema.
+pub(super) fn find_query(named: &[String]) -> String {
+    let path = match named {
+        [] => "pg_catalog.current_schemas(false)".to_owned(),
+        // Unlike `current_schemas`, this keeps a schema that the role may not use. The next schema
+        // must not take its place.
+        _ => format!(
+            "pg_catalog.array_replace({}, '$user'::pg_catalog.text, current_user::pg_catalog.text)",
+            array(named.iter().map(|it| Some(it.as_str())))
+        ),
+    };
+    format!(
+        "SELECT WHERE pg_catalog.set_config('pyramid.schemas'::pg_catalog.text, \
+         {path}::pg_catalog.text, true) IS NULL; {FIND}"
+    )
+}
 
 /// How far the pusher can trust an installation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +81,15 @@ impl Candidate {
         self.trust == Trust::Owner && self.is_granted
     }
 
+    /// Returns whether the pusher may run this outbox's functions.
+    fn is_usable(&self, candidates: &[Self]) -> bool {
+        match self.trust {
+            Trust::Owner => true,
+            Trust::Schema => self.is_on_path && !candidates.iter().any(Self::is_own),
+            Trust::None => false,
+        }
+    }
+
     pub(super) fn parse(row: &SimpleQueryRow) -> Result<Self, Problem> {
         let trust = if flag(row, "has_trusted_owner")? {
             Trust::Owner
@@ -74,7 +99,7 @@ impl Candidate {
             Trust::Schema
         };
         Ok(Self {
-            schema: required(row, "schema")?,
+            schema: statement::identifier(&required::<String>(row, "schema")?),
             owner: required(row, "owner")?,
             trust,
             is_on_path: flag(row, "is_on_path")?,
@@ -83,14 +108,30 @@ impl Candidate {
     }
 }
 
+/// Returns the first outbox in the schemas that the URL names. No other outbox takes its place,
+/// because that could belong to another application.
+pub(super) fn choose_named(candidates: &[Candidate], named: &[String]) -> Result<String, Problem> {
+    match candidates.iter().find(|it| it.is_on_path) {
+        Some(first) if first.is_usable(candidates) => Ok(first.schema.clone()),
+        Some(first) => Err(untrusted(first)),
+        None => {
+            let others: Vec<_> = candidates.iter().map(Candidate::schema).collect();
+            let others = match others.as_slice() {
+                [] => String::new(),
+                others => format!(" (other schemas have one: {})", others.join(", ")),
+            };
+            Err(not_installed(&format!(
+                "the outbox is not installed in the schema that the URL names, {}{others}; correct \
+                 the URL, or {INSTALL}",
+                named.join(" or ")
+            )))
+        }
+    }
+}
+
 /// Returns the first outbox on the `search_path` that can be trusted, or else the only trusted outbox.
 pub(super) fn choose(candidates: &[Candidate]) -> Result<String, Problem> {
-    let has_own = candidates.iter().any(Candidate::is_own);
-    let is_usable = |it: &&Candidate| match it.trust {
-        Trust::Owner => true,
-        Trust::Schema => it.is_on_path && !has_own,
-        Trust::None => false,
-    };
+    let is_usable = |it: &&Candidate| it.is_usable(candidates);
     let usable: Vec<_> = candidates.iter().filter(is_usable).collect();
     let ignored = candidates.iter().find(|it| it.is_on_path && !is_usable(it));
     match (usable.as_slice(), ignored) {
@@ -108,7 +149,7 @@ pub(super) fn choose(candidates: &[Candidate]) -> Result<String, Problem> {
         (several, _) => {
             let names: Vec<_> = several.iter().map(|it| it.schema.as_str()).collect();
             Err(not_installed(&format!(
-                "several schemas have an outbox: {}; choose one with ALTER ROLE ... SET search_path",
+                "several schemas have an outbox: {}; choose one with schema=SCHEMA in the URL",
                 names.join(", ")
             )))
         }
@@ -117,23 +158,25 @@ pub(super) fn choose(candidates: &[Candidate]) -> Result<String, Problem> {
 
 fn untrusted(candidate: &Candidate) -> Problem {
     let Candidate { schema, owner, .. } = candidate;
-    let remedy = if candidate.trust == Trust::None {
-        format!("run REVOKE CREATE ON SCHEMA {schema} FROM PUBLIC, or grant")
-    } else {
-        "grant".to_owned()
+    let revoke = (candidate.trust == Trust::None)
+        .then(|| format!("REVOKE CREATE ON SCHEMA {schema} FROM PUBLIC;"));
+    let remedy = match revoke {
+        Some(_) => "run command 1, or grant",
+        None => "grant",
     };
     not_installed(&format!(
         "the outbox in the schema {schema} belongs to the role {owner}, which could run code as the \
          pusher; if that role applies your migrations, {remedy} the pusher's role to {owner}"
     ))
+    .with_commands(revoke)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Takes the trust of each schema, and whether it is on the path. Returns the index of the choice.
-    fn choice(candidates: &[(Trust, bool)]) -> Option<usize> {
+    /// Takes the trust of each schema, and whether it is on the path. Each name is its index.
+    fn candidates(candidates: &[(Trust, bool)]) -> Vec<Candidate> {
         let candidate = |(index, (trust, is_on_path)): (usize, &(Trust, bool))| Candidate {
             schema: index.to_string(),
             owner: String::new(),
@@ -141,8 +184,26 @@ mod tests {
             is_on_path: *is_on_path,
             is_granted: true,
         };
-        let candidates: Vec<_> = candidates.iter().enumerate().map(candidate).collect();
-        choose(&candidates).ok()?.parse().ok()
+        candidates.iter().enumerate().map(candidate).collect()
+    }
+
+    fn choice(schemas: &[(Trust, bool)]) -> Option<usize> {
+        choose(&candidates(schemas)).ok()?.parse().ok()
+    }
+
+    #[test]
+    fn named_schema_is_never_replaced_by_another() {
+        let owner = Trust::Owner;
+        for (schemas, expected) in [
+            (&[(owner, true), (owner, true)][..], Some("0")),
+            (&[(Trust::Schema, true)], Some("0")),
+            (&[(owner, false)], None),
+            (&[(Trust::None, true), (owner, true)], None),
+            (&[(Trust::Schema, true), (owner, true)], None),
+        ] {
+            let chosen = choose_named(&candidates(schemas), &["billing".to_owned()]);
+            assert_eq!(chosen.ok().as_deref(), expected, "{schemas:?}");
+        }
     }
 
     #[test]

@@ -11,8 +11,8 @@ use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_protocol::{Batch, Offset, StreamName};
 
 use crate::batch::{Decoder, SentBatch};
+use crate::problem::Problem;
 use crate::shared::Route;
-use crate::status::Problem;
 
 /// The time without progress after which a read fails, so that the error is reported.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);

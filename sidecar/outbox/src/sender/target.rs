@@ -10,9 +10,9 @@ use pyramid_protocol::pb::v1::{self as pb, Reason};
 use tokio::time::Instant;
 
 use crate::cursors::{self, Pause};
+use crate::problem::Problem;
 use crate::round::Event;
 use crate::shared::Route;
-use crate::status::Problem;
 
 /// The age at which the stream's cursors are read again, which reveals a pause or a recovery.
 const POSITION_TTL: Duration = Duration::from_secs(1);
@@ -164,10 +164,11 @@ impl Target {
         if let Pause::Lost { value, .. } = self.pause.clone() {
             let update = cursor_update(PAUSE_CURSOR, String::new(), value.clone());
             let restoring = self.append_if(route, update, Bytes::new()).await;
-            let explain = |Problem { reason, message }| {
+            let explain = |problem: Problem| {
                 let advice = "a recovery has lost the pause; have a manager of the stream pause it \
                               again, and resume it when you are ready";
-                Problem::new(reason, format!("{advice}: {message}"))
+                let message = format!("{advice}: {}", problem.message);
+                Problem { message, ..problem }
             };
             if restoring.map_err(explain)? {
                 self.pause = Pause::On { value, epoch };

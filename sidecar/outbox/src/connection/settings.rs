@@ -1,0 +1,143 @@
+//! Reads the URL of the database, and the certificates that the pusher trusts.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use pyramid_runtime::input::read_text;
+
+use super::url::{RootCertificates, Url};
+
+pub(super) const CA_ADVICE: &str = "put the database's CA into the key ca.crt of a Secret in pyramid.dev/outbox-secret (with CloudNativePG, add the Secret CLUSTER-ca), or outside Kubernetes set sslrootcert=FILE in the URL";
+
+const URL_BYTES_MAX: u64 = 1 << 20;
+
+/// Where the URL of the database comes from.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Source {
+    /// The URL itself.
+    Url(String),
+    /// A directory with the file `uri`, and optionally `ca.crt`. Both may change at any time.
+    Directory(PathBuf),
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Url(_) => f.write_str("Url(..)"),
+            Self::Directory(path) => f.debug_tuple("Directory").field(path).finish(),
+        }
+    }
+}
+
+/// What a [`Source`] contains at one time.
+#[derive(PartialEq)]
+pub(super) struct Settings {
+    pub(super) url: Url,
+    pub(super) ca: Option<CaFile>,
+}
+
+/// The certificates that the user trusts.
+#[derive(Debug, PartialEq)]
+pub(super) struct CaFile {
+    pub(super) pem: Vec<u8>,
+    /// Whether the file must have the root of the server's chain, as libpq demands of `sslrootcert`.
+    /// Issuers on Kubernetes also put a lone intermediate CA into `ca.crt`.
+    pub(super) needs_root: bool,
+}
+
+impl Settings {
+    /// Reads the source. An error never contains the password.
+    pub(super) async fn read(source: &Source) -> Result<Self, String> {
+        let invalid = |cause: String| format!("invalid database URL: {cause}");
+        let mut secret_ca = None;
+        let url = match source {
+            Source::Url(text) => Url::parse(text).map_err(invalid)?,
+            Source::Directory(directory) => {
+                let Some(bytes) = read_file(&directory.join("uri")).await? else {
+                    return Err(format!(
+                        "the database URL is missing from {}: pyramid.dev/outbox-secret must name an existing Secret with the key uri",
+                        directory.display()
+                    ));
+                };
+                secret_ca = read_file(&directory.join("ca.crt")).await?;
+                let text = read_text(bytes.as_slice(), URL_BYTES_MAX);
+                let text = text.map_err(|it| invalid(it.to_string()))?;
+                Url::parse(&text).map_err(invalid)?
+            }
+        };
+        let ca = match (secret_ca, &url.roots) {
+            _ if !url.may_use_tls() => None,
+            // ca.crt wins over sslrootcert. If the application shares this URL, sslrootcert names a
+            // file that exists only in the application's container.
+            (Some(pem), _) => Some(CaFile {
+                pem,
+                needs_root: false,
+            }),
+            (None, Some(RootCertificates::File(path))) => Some(CaFile {
+                pem: read_file(path).await?.ok_or_else(|| {
+                    let path = path.display();
+                    format!("the file {path} of sslrootcert does not exist here: {CA_ADVICE}")
+                })?,
+                needs_root: true,
+            }),
+            (None, Some(RootCertificates::System) | None) => None,
+        };
+        Ok(Self { url, ca })
+    }
+}
+
+/// Returns the content of a file, if it exists.
+async fn read_file(path: &Path) -> Result<Option<Vec<u8>>, String> {
+    match tokio::fs::read(path).await {
+        Ok(content) => Ok(Some(content)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(format!("read {}: {error}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn debug_output_hides_the_url() {
+        let source = Source::Url("postgresql://app:hunter2@db/shop".to_owned());
+        assert_eq!(format!("{source:?}"), "Url(..)");
+    }
+
+    #[tokio::test]
+    async fn files_are_read_again_and_missing_ones_explained() {
+        let directory = tempfile::tempdir().unwrap();
+        let source = Source::Directory(directory.path().to_owned());
+        let write = |name, text| std::fs::write(directory.path().join(name), text).unwrap();
+
+        let error = Settings::read(&source).await.err().unwrap();
+        assert!(error.ends_with("Secret with the key uri"), "{error}");
+
+        write("uri", "postgresql://app:old@db?sslrootcert=/missing.pem\n");
+        let error = Settings::read(&source).await.err().unwrap();
+        assert!(error.starts_with("the file /missing.pem of"), "{error}");
+
+        write("ca.crt", "first");
+        let first = Settings::read(&source).await.unwrap();
+        assert_eq!(first.ca.as_ref().unwrap().pem, b"first");
+        assert!(Settings::read(&source).await.unwrap() == first);
+
+        write(
+            "uri",
+            "\u{feff}postgresql://app:old@db?sslrootcert=/missing.pem\r\n",
+        );
+        assert!(Settings::read(&source).await.unwrap() == first);
+
+        write("uri", "postgresql://app:new@db?sslrootcert=/missing.pem\n");
+        assert!(Settings::read(&source).await.unwrap() != first);
+    }
+
+    #[tokio::test]
+    async fn ca_is_not_read_without_tls() {
+        for query in ["sslmode=disable", "host=/run"] {
+            let url = format!("postgresql://db?sslrootcert=/missing.pem&{query}");
+            assert_eq!(Settings::read(&Source::Url(url)).await.unwrap().ca, None);
+        }
+    }
+}
