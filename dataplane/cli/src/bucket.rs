@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow, bail};
 use pyramid_runtime::{Clock, SystemClock, SystemEntropy, Threads, past_time};
 use pyramid_storage::object_store::StoreSettings;
-use pyramid_storage::{ClusterId, Keks, ObjectNames, ObjectStore, clusters, owner_file};
+use pyramid_storage::{ClusterId, ObjectNames, ObjectStore, clusters, owner_file};
 use pyramid_writer::config::ObjectArgs;
 use pyramid_writer::recover::{
     DrainError, Error, ExportTarget, Options, Recovery, RecoveryProgress, RecoverySource,
@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::dev_dir::store;
 use crate::exit::{EXIT_PROBLEMS, UsageError};
+use crate::files::{InputFile, KeyFile};
 use crate::output;
 use crate::signals::{InterruptedError, ShutdownSignal};
 
@@ -36,9 +37,9 @@ pub(crate) struct BucketArgs {
     #[command(flatten)]
     pub(crate) objects: ObjectArgs,
 
-    /// Key file of the Writer. Default: the key file in the data directory.
+    /// Key file of the Writer. `-` is standard input. Default: the key file in the data directory.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
-    pub(crate) kek_file: Option<PathBuf>,
+    pub(crate) kek_file: Option<InputFile>,
 
     /// Cluster id, as 32 hexadecimal digits. Default: the only cluster in the object store.
     #[arg(long, value_name = "ID")]
@@ -97,7 +98,7 @@ pub(crate) struct Bucket {
     /// The store, which is opened only for reading at first.
     pub(crate) store: Arc<dyn ObjectStore>,
     pub(crate) names: ObjectNames,
-    pub(crate) keks: Keks,
+    pub(crate) key_file: KeyFile,
 }
 
 impl BucketArgs {
@@ -120,12 +121,8 @@ impl BucketArgs {
             None => format!("file:{}", objects_dir(data_dir)?.display()),
         };
         let (settings, prefix) = self.objects.clone().into_settings(&url)?;
-        let keks = Keks::load(
-            &self
-                .kek_file
-                .clone()
-                .unwrap_or_else(|| data_dir.join("kek")),
-        )?;
+        let default_key_file = InputFile::Path(data_dir.join("kek"));
+        let key_file = KeyFile::read(self.kek_file.as_ref().unwrap_or(&default_key_file))?;
         if let StoreSettings::Directory(directory) = &settings
             && !directory.is_dir()
         {
@@ -149,7 +146,7 @@ impl BucketArgs {
             prefix,
             store,
             names,
-            keks,
+            key_file,
         })
     }
 }
@@ -186,7 +183,7 @@ impl Bucket {
         RecoverySource {
             store: Arc::clone(&self.store),
             names: self.names.clone(),
-            keks: self.keks.clone(),
+            keks: self.key_file.keks.clone(),
             entropy: Arc::new(SystemEntropy),
             threads: Threads::Dedicated,
             buffer_bytes: BUFFER_BYTES,

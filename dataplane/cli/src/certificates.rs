@@ -33,6 +33,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::dev_dir::{self, GRANTS_PENDING_FILE};
+use crate::git_ignore;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The CA is valid for 100 years, because a machine without a real-time clock may create it in
@@ -44,6 +45,9 @@ const LEAF_LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 const TRUST_DOMAIN: &str = "trust-domain";
+
+/// What Git must ignore in an existing certificate directory: the links, and their hidden targets.
+const OWN_PATTERNS: [&str; 4] = ["/tls.key", "/tls.crt", "/ca.crt", "/..*"];
 
 /// The paths of the certificate directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -203,8 +207,9 @@ pub(crate) fn issue(
     clock: &dyn Clock,
 ) -> anyhow::Result<u64> {
     let issued = authority.issue(request, clock)?;
-    write_directory(directory, &issued, authority.bundle_pem())
-        .with_context(|| format!("write {}", directory.display()))?;
+    let action = || format!("write {}", directory.display());
+    git_ignore::create_directory(directory, 0o700, &OWN_PATTERNS).with_context(action)?;
+    write_directory(directory, &issued, authority.bundle_pem()).with_context(action)?;
     Ok(issued.not_after_ms)
 }
 

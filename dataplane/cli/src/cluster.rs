@@ -10,9 +10,10 @@
 pub(crate) mod connect;
 pub(crate) mod streams;
 
+use std::fs::File;
 use std::io::ErrorKind;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -31,7 +32,10 @@ use kube::{Api, Client, Config, Resource};
 use pyramid_crds::sanitize;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BUNDLE_KEY};
+use pyramid_runtime::input;
 use pyramid_runtime::text::error_chain;
+
+use crate::files::TEXT_BYTES_MAX;
 
 /// The default namespace of the Helm release.
 pub(crate) const SYSTEM_NAMESPACE: &str = "pyramid-system";
@@ -136,7 +140,7 @@ impl Args {
 
     fn read(&self) -> Result<Kubeconfig, KubeconfigError> {
         if let Some(path) = &self.kubeconfig {
-            return Kubeconfig::read_from(path);
+            return read_kubeconfig(path);
         }
         let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) else {
             return Kubeconfig::read();
@@ -151,7 +155,7 @@ impl Args {
         files
             .iter()
             .try_fold(Kubeconfig::default(), |merged, path| {
-                let mut next = Kubeconfig::read_from(path)?;
+                let mut next = read_kubeconfig(path)?;
                 next.current_context = next.current_context.filter(|name| !name.is_empty());
                 merged.merge(next)
             })
@@ -242,6 +246,17 @@ impl Args {
             cache: cache
                 .context("no home directory found for the certificate cache; set XDG_CACHE_HOME")?,
         })
+    }
+}
+
+fn read_kubeconfig(path: &Path) -> Result<Kubeconfig, KubeconfigError> {
+    let text = File::open(path).and_then(|file| input::read_text(file, TEXT_BYTES_MAX));
+    let text = text.map_err(|error| KubeconfigError::ReadConfig(error, path.to_owned()))?;
+    if path.is_file() {
+        // This has no limit of its own, but resolves the relative paths in the file.
+        Kubeconfig::read_from(path)
+    } else {
+        Kubeconfig::from_yaml(&text)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The data directory of `pyramid dev`.
 //!
 //! ```text
+//! .gitignore         keeps all of this out of Git
 //! dev.lock           locked while `pyramid dev` is running
 //! dev.json           the addresses of the running instance, for other commands
 //! kek                the key file, created on the first start
@@ -30,6 +31,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use self::layout::ReplicaInfo;
+use crate::git_ignore;
 use crate::output::shell_quote;
 
 /// The default data directory.
@@ -49,6 +51,25 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A dev directory contains at least one of these, however early its first start crashed.
 const MARKER_FILES: [&str; 3] = [LOCK_FILE, IDENTITY_FILE, "kek"];
+/// What Git must ignore in a directory that Pyramid has not created.
+const OWN_PATTERNS: [&str; 16] = [
+    "/dev.lock",
+    "/dev.json",
+    "/kek",
+    "/kek.new*",
+    "/trust-domain",
+    "/tls/",
+    "/grants-pending",
+    "/object-store",
+    "/objects/",
+    "/lock",
+    "/identity",
+    "/fence",
+    "/wal/",
+    "/checkpoint/",
+    "/replicas.json",
+    "/replica-[0-9]/",
+];
 /// An entry that the file system creates in an otherwise empty mount point.
 const LOST_AND_FOUND: &str = "lost+found";
 /// The only file of a Writer that has run without being bootstrapped.
@@ -119,10 +140,17 @@ pub(crate) async fn lock(path: &Path) -> anyhow::Result<LockedDir> {
     if path.is_file() {
         bail!("{} is not a directory", at());
     }
+    if path.exists() {
+        ensure_no_other_files(&path.canonicalize().with_context(at)?)?;
+    }
+    let own_patterns: &[&str] = if path.ends_with(DATA_DIR) {
+        &[git_ignore::EVERYTHING]
+    } else {
+        &OWN_PATTERNS
+    };
     // The WAL stores records unencrypted, so other users must not be able to read it.
-    create_directory(path, 0o700).with_context(at)?;
+    git_ignore::create_directory(path, 0o700, own_patterns).with_context(at)?;
     let path = path.canonicalize().with_context(at)?;
-    ensure_no_other_files(&path)?;
     let lock = path.join(LOCK_FILE);
     let lock = OpenOptions::new()
         .create(true)
@@ -183,7 +211,7 @@ fn ensure_no_other_files(path: &Path) -> anyhow::Result<()> {
     let mut names = Vec::new();
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name != LOST_AND_FOUND && name != WRITER_LOCK_FILE {
+        if ![LOST_AND_FOUND, WRITER_LOCK_FILE, git_ignore::FILE_NAME].contains(&name.as_str()) {
             names.push(name);
         }
     }

@@ -20,6 +20,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::output::{Output, pluralize, print_notice};
 
+/// The limit of all markers of an import, which are held in memory. The cursors of a stream are smaller.
+const MARKERS_BYTES_MAX: u64 = 64 << 20;
+
 /// What to do about the abandoned records of an outbox.
 pub(crate) const OUTBOX_SALVAGE_ADVICE: &str = "An outbox resends the abandoned records that its \
     database still has, so an import into the same stream leaves its records out. Before you discard \
@@ -183,6 +186,8 @@ pub(crate) struct ExportChecker {
     outbox_record_count: u64,
     phase: Phase,
     line_count: u64,
+    /// The size of the markers so far, from which `metadata` is kept.
+    marker_bytes: u64,
     metadata: ExportMetadata,
 }
 
@@ -223,6 +228,11 @@ impl ExportChecker {
 
     pub(crate) fn marker(&mut self, marker: Marker) -> anyhow::Result<()> {
         self.count_line()?;
+        self.marker_bytes += serde_json::to_vec(&marker)?.len() as u64;
+        ensure!(
+            self.marker_bytes <= MARKERS_BYTES_MAX,
+            "the cursors, gaps and warnings of the export exceed the limit of {MARKERS_BYTES_MAX} bytes"
+        );
         self.metadata.notices.extend(marker.notice());
         match marker {
             Marker::Start { stream_id, .. } if self.phase == Phase::Empty => {

@@ -4,7 +4,7 @@
 //! [`backend`] decides whether a command uses a single Writer ([`connection`], [`admin`]) or a
 //! Kubernetes [`cluster`], and [`bucket`] opens the object store. [`dev_dir`] manages the data
 //! directory of `pyramid dev`, [`certificates`] is the CA outside Kubernetes, [`records`] parses and
-//! selects records, and [`output`] prints results and progress.
+//! selects records, [`files`] reads what arguments name, and [`output`] prints results and progress.
 //!
 //! The exit code is 0 on success, 1 on failure, 2 for invalid usage, 3 if a check has found problems,
 //! 4 if it is incomplete, and 130 if interrupted. [`verify`], [`recover`] and [`export`] exit with 74
@@ -28,6 +28,8 @@ mod demo_build;
 mod dev_dir;
 mod exit;
 mod export_file;
+mod files;
+mod git_ignore;
 mod help;
 mod output;
 mod preview;
@@ -136,7 +138,7 @@ enum Command {
 }
 
 fn parser() -> clap::Command {
-    let root = help::hide_unused_flags(Args::command());
+    let root = help::hide_unused_flags(files::refuse_dash_in_paths(Args::command()));
     if IS_DEMO_BUILD {
         return demo_build::trim_help(root);
     }

@@ -7,9 +7,9 @@
 //! Connections to Pods are tunneled through the API server. Unlike `kubectl port-forward`, this
 //! opens no local port that other users could connect to.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +32,7 @@ use tokio::time::sleep;
 
 use super::{ChartRole, Cluster, DiscoveryConfig, explain_api_error};
 use crate::connection::{ClusterRoute, WriterTarget};
+use crate::git_ignore;
 
 /// The shortest token lifetime that the API server allows.
 const TOKEN_LIFETIME_SECONDS: i64 = 600;
@@ -273,7 +274,7 @@ async fn lock(directory: &Path) -> io::Result<File> {
     let path = directory.with_added_extension("lock");
     let locked = tokio::task::spawn_blocking(move || {
         if let Some(dir) = path.parent() {
-            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+            git_ignore::create_directory(dir, 0o700, &[git_ignore::EVERYTHING])?;
         }
         let file = OpenOptions::new()
             .create(true)

@@ -16,6 +16,7 @@ use serde_json::json;
 
 use crate::certificates::{self, DevCertificates, IdentityArg, days};
 use crate::dev_dir::{DATA_DIR, DevDir};
+use crate::git_ignore;
 use crate::output::{Output, format_time};
 
 /// The default certificate lifetime.
@@ -200,7 +201,8 @@ fn ensure_tls_directory(out: &PathBuf) -> anyhow::Result<()> {
         return Ok(());
     }
     let at = || format!("--out-dir {}", out.display());
-    if fs::read_dir(out).with_context(at)?.next().is_some() {
+    let mut entries = fs::read_dir(out).with_context(at)?;
+    if entries.any(|entry| !entry.is_ok_and(|it| it.file_name() == git_ignore::FILE_NAME)) {
         bail!(
             "{} is not empty and has no tls.crt; choose a new directory",
             at()

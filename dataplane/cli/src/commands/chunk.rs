@@ -1,17 +1,25 @@
 //! `pyramid chunk inspect`: describes and verifies a chunk file.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::io::Read as _;
+use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use clap::Subcommand;
 use pyramid_protocol::{Batch, StreamId};
-use pyramid_storage::chunk::{ChunkHeader, ChunkOutline, DigestChain, outline};
-use pyramid_storage::key_object::{KeyObject, OpenError};
+use pyramid_runtime::input;
+use pyramid_storage::chunk::{
+    ChunkHeader, ChunkOutline, DigestChain, HEAD_LEN_MAX, PLAIN_BYTES_MAX, outline,
+};
+use pyramid_storage::key_object::{KEY_OBJECT_BYTES_MAX, KeyObject, OpenError};
 use pyramid_storage::{Chunk, Keks};
 use serde_json::{Value, json};
 
+use crate::files::{InputFile, KeyFile};
 use crate::output::{Output, OutputFormat, format_bytes, format_time, pluralize, print_record};
+
+/// The limit of a chunk file: the most records, and ample room for the head and for the framing.
+const CHUNK_BYTES_MAX: u64 = PLAIN_BYTES_MAX + (16 << 20);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -28,18 +36,18 @@ Examples:
                                                # Verify every byte
   pyramid chunk inspect CHUNK.pyc --kek-file .pyramid/kek --print-records")]
 pub(crate) struct InspectArgs {
-    /// Path of the chunk file (.pyc).
+    /// Path of the chunk file (.pyc). `-` is standard input.
     #[arg(value_name = "FILE")]
-    file: PathBuf,
+    file: InputFile,
 
-    /// Path of the Writer's key file. If set, the whole chunk is verified.
+    /// Path of the Writer's key file. If set, the whole chunk is verified. `-` is standard input.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
-    kek_file: Option<PathBuf>,
+    kek_file: Option<InputFile>,
 
     /// Path of the stream's key object (.pyk). By default, it is looked up in the object directory
-    /// that contains the chunk.
+    /// that contains the chunk. `-` is standard input.
     #[arg(long, value_name = "FILE", requires = "kek_file")]
-    key_object: Option<PathBuf>,
+    key_object: Option<InputFile>,
 
     /// Print the records instead of the header.
     #[arg(long, requires = "kek_file")]
@@ -55,14 +63,8 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
         key_object,
         print_records,
     } = args;
-    let bytes = fs::read(&file).with_context(|| format!("read {}", file.display()))?;
-    let name = file.display().to_string();
-    let outline = outline(&name, &bytes).ok().with_context(|| {
-        if file.extension().is_some_and(|extension| extension == "pyi") {
-            return format!("{name} is an index page, not a chunk; `pyramid verify` checks it");
-        }
-        format!("{name} is not a chunk in a supported format, or its header is damaged")
-    })?;
+    let name = file.to_string();
+    let (outline, bytes) = read_chunk(&file)?;
     let stored = u64::try_from(bytes.len())?;
     if outline.header.total_len != stored {
         bail!(
@@ -82,10 +84,10 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
             .chain([String::new(), hint.to_owned()]);
         return output.print_all(lines, [to_json(&outline, None)]);
     };
-    let keks = Keks::load(&kek_file)?;
+    let keks = KeyFile::read(&kek_file)?.keks;
     let candidates = match key_object {
         Some(path) => vec![path],
-        None => key_objects(&file, outline.header.stream_id)?,
+        None => key_objects(file.path(), outline.header.stream_id)?,
     };
     let stream = open_key(&candidates, &outline.header, &keks)?;
     let verified = verify(&name, &bytes, &outline, &stream)?;
@@ -113,6 +115,27 @@ pub(crate) async fn run(command: Command, output: &mut Output) -> anyhow::Result
         ))?;
     }
     output.flush()
+}
+
+/// Reads the head first, so that another kind of file is refused before all of it is read.
+fn read_chunk(file: &InputFile) -> anyhow::Result<(ChunkOutline, Vec<u8>)> {
+    let name = file.to_string();
+    let action = || format!("read {name}");
+    let mut rest = file.open().with_context(action)?;
+    let head_len = HEAD_LEN_MAX as u64;
+    let head = input::read_bytes(rest.by_ref().take(head_len), head_len).with_context(action)?;
+    let outline = outline(&name, &head).ok().with_context(|| {
+        if file
+            .path()
+            .and_then(Path::extension)
+            .is_some_and(|extension| extension == "pyi")
+        {
+            return format!("{name} is an index page, not a chunk; `pyramid verify` checks it");
+        }
+        format!("{name} is not a chunk in a supported format, or its header is damaged")
+    })?;
+    let bytes = input::read_bytes(head.as_slice().chain(rest), CHUNK_BYTES_MAX);
+    Ok((outline, bytes.with_context(action)?))
 }
 
 /// A chunk that was fully decrypted and verified.
@@ -155,9 +178,10 @@ fn verify(
 
 /// Finds the key objects of the chunk's stream, assuming the bucket layout:
 /// `<cluster>/c/<hh>/<stream>/<chunk>` and `<cluster>/k/<stream>-<r>`.
-fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>> {
-    let chunk = chunk.canonicalize()?;
-    let dir = chunk.ancestors().nth(4).map(|cluster| cluster.join("k"));
+fn key_objects(chunk: Option<&Path>, stream_id: StreamId) -> anyhow::Result<Vec<InputFile>> {
+    // A pipe has no directory.
+    let chunk = chunk.and_then(|it| it.canonicalize().ok());
+    let dir = chunk.and_then(|it| Some(it.ancestors().nth(4)?.join("k")));
     let listed = dir.as_ref().and_then(|dir| fs::read_dir(dir).ok());
     let prefix = format!("{:016}-", stream_id.get());
     let paths = listed
@@ -172,6 +196,7 @@ fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>
                 .unwrap_or_default();
             name.starts_with(&prefix) && name.ends_with(".pyk")
         })
+        .map(InputFile::Path)
         .collect();
     found.sort();
     if found.is_empty() {
@@ -185,15 +210,15 @@ fn key_objects(chunk: &Path, stream_id: StreamId) -> anyhow::Result<Vec<PathBuf>
 
 /// Returns the first candidate that can be decrypted and has the chunk's key generation.
 fn open_key(
-    candidates: &[PathBuf],
+    candidates: &[InputFile],
     header: &ChunkHeader,
     keks: &Keks,
 ) -> anyhow::Result<KeyObject> {
     let mut last_error = None;
     let mut other = None;
-    for path in candidates {
-        let name = path.display().to_string();
-        let bytes = fs::read(path).with_context(|| format!("read {name}"))?;
+    for file in candidates {
+        let name = file.to_string();
+        let bytes = file.read_with(|it| Ok(input::read_bytes(it, KEY_OBJECT_BYTES_MAX)?))?;
         match KeyObject::open(&name, &bytes, header.cluster_id, header.stream_id, keks) {
             Ok(object) if header.digests(&object.key).is_some() => return Ok(object),
             Ok(object) => other = Some(object),

@@ -311,6 +311,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         .warning()
         .iter()
         .for_each(|warning| print_notice(warning));
+    if !args.claim.read_only {
+        store.ignore_in_git(&dir);
+    }
     let label = config.object_store.to_string();
     let identities = DevIdentities::open(&certificates)?;
     let start = StartupContext {

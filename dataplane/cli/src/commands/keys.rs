@@ -20,10 +20,11 @@ use tokio::time::{Instant, sleep};
 use crate::admin::{AdminConnection, CallerIdentity};
 use crate::backend::{Backend, BackendArgs, ObjectArgs, no_cluster_error};
 use crate::cluster::Cluster;
+use crate::files::{InputFile, KeyFile};
 use crate::output::{
     Output, confirm, format_table, format_time, pluralize, print_notice, shell_quote,
 };
-use crate::{connection, dev_dir};
+use crate::{connection, dev_dir, git_ignore};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait before printing the reason for a delay. The Writer reloads its key file within
@@ -78,7 +79,9 @@ Examples:
   pyramid keys create kek.new
 
 The Writer and its key file do not change. Back up the new file, and then pass it to
-`pyramid keys install`. It has all keys, so it replaces the previous backup.")]
+`pyramid keys install`. It has all keys, so it replaces the previous backup.
+
+In a Git repository, the file is added to .git/info/exclude, unless it is ignored already.")]
 struct CreateArgs {
     /// The file to create.
     #[arg(value_name = "NEW_FILE")]
@@ -101,9 +104,9 @@ which `pyramid keys status` shows.
 
 Existing chunks are not rewritten. An old key and a copy of an old key object still decrypt them.")]
 struct InstallArgs {
-    /// The file from `pyramid keys create`, which must be backed up.
+    /// The file from `pyramid keys create`, which must be backed up. `-` is standard input.
     #[arg(value_name = "NEW_FILE")]
-    new_file: PathBuf,
+    new_file: InputFile,
 
     /// Local path of the Writer's key file. Default: the key file of `pyramid dev`.
     #[arg(long, env = "PYRAMID_KEK_FILE", value_name = "FILE")]
@@ -185,6 +188,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             let install = install_command(&new_file, kek_file.as_deref());
             let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
             let id = create_file(&kek_file, &new_file)?;
+            git_ignore::exclude_file(&new_file);
             let path = new_file.display();
             output.print(
                 &format!("created key {id} in {path}; back up this file, and then run `{install}`"),
@@ -346,7 +350,7 @@ async fn wait(
 async fn check_file(kek_file: &Path, admin: &mut AdminConnection) -> anyhow::Result<()> {
     let deadline = Instant::now() + NOTICE_DELAY;
     loop {
-        let file = Keks::load(kek_file)?;
+        let file = KeyFile::read(&InputFile::Path(kek_file.to_owned()))?.keks;
         let loaded = fetch_keys(admin).await?;
         let file: Vec<_> = file.ids().collect();
         let loaded: Vec<_> = loaded.iter().map(|key| key.id.as_str()).collect();
@@ -434,22 +438,20 @@ fn to_json(key: &pb::KekInfo) -> Value {
     })
 }
 
-fn read_key_file(path: &Path) -> anyhow::Result<(Keks, String)> {
-    ensure!(
-        !path.is_dir(),
-        "{} is a directory, probably a mounted Secret; add the key to the Secret instead",
-        path.display()
-    );
-    let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-    Ok((
-        Keks::parse(&text).with_context(|| format!("read {}", path.display()))?,
-        text,
-    ))
+fn read_key_file(file: &InputFile) -> anyhow::Result<(Keks, String)> {
+    let advice = || {
+        format!(
+            "{file} is a directory, probably a mounted Secret; add the key to the Secret instead"
+        )
+    };
+    ensure!(!file.path().is_some_and(Path::is_dir), advice());
+    let KeyFile { keks, text } = KeyFile::read(file)?;
+    Ok((keks, text.with_context(advice)?))
 }
 
 /// Creates `new_file` with the keys of `path` and a random one. Returns the id of that key.
 fn create_file(path: &Path, new_file: &Path) -> anyhow::Result<String> {
-    let (_, text) = read_key_file(path)?;
+    let (_, text) = read_key_file(&InputFile::Path(path.to_owned()))?;
     let id = new_id();
     let generated = Keks::generate(&id, &SystemEntropy);
     let line = generated
@@ -471,7 +473,7 @@ fn create_file(path: &Path, new_file: &Path) -> anyhow::Result<String> {
 /// Gives the key file the content of `new_file`, and returns the id of its last key. The update is
 /// atomic and preserves the file's owner. It follows symbolic links, and refuses a file with several
 /// hard links.
-fn install_file(path: &Path, new_file: &Path) -> anyhow::Result<String> {
+fn install_file(path: &Path, new_file: &InputFile) -> anyhow::Result<String> {
     let (new_keks, text) = read_key_file(new_file)?;
     let path = &dev_dir::follow_links(path).with_context(|| format!("read {}", path.display()))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
@@ -479,11 +481,10 @@ fn install_file(path: &Path, new_file: &Path) -> anyhow::Result<String> {
     // Without the lock, concurrent rotations would overwrite each other's key.
     let locked = File::open(dir).and_then(|dir| dir.lock().map(|()| dir));
     let locked = locked.with_context(|| format!("lock {}", dir.display()))?;
-    let (keks, _) = read_key_file(path)?;
+    let (keks, _) = read_key_file(&InputFile::Path(path.to_owned()))?;
     ensure!(
         fingerprints(&new_keks).starts_with(&fingerprints(&keks)),
-        "{} does not start with the keys of {}; run `pyramid keys create` again",
-        new_file.display(),
+        "{new_file} does not start with the keys of {}; run `pyramid keys create` again",
         path.display()
     );
     let links = fs::metadata(path)
@@ -553,7 +554,7 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let new_file = dir.path().join("new");
         create_file(path, &new_file)?;
-        install_file(path, &new_file)
+        install_file(path, &InputFile::Path(new_file))
     }
 
     #[test]
@@ -634,20 +635,18 @@ mod tests {
         let [path, first, second, other] = ["kek", "1", "2", "3"].map(|it| dir.path().join(it));
         fs::write(&path, Keks::generate("first", &SystemEntropy)).unwrap();
         fs::write(&other, Keks::generate("first", &SystemEntropy)).unwrap();
+        let install = |new_file: &Path| install_file(&path, &InputFile::Path(new_file.to_owned()));
         let [id, _] = [&first, &second].map(|it| create_file(&path, it).unwrap());
         assert_eq!(Keks::load(&path).unwrap().newest_id(), "first");
         assert!(
             create_file(&path, &first).is_err(),
             "a backed up key is never overwritten"
         );
-        assert!(
-            install_file(&path, &other).is_err(),
-            "the id has other material"
-        );
+        assert!(install(&other).is_err(), "the id has other material");
         for _ in 0..2 {
-            assert_eq!(install_file(&path, &first).unwrap(), id);
+            assert_eq!(install(&first).unwrap(), id);
         }
-        let error = install_file(&path, &second).unwrap_err().to_string();
+        let error = install(&second).unwrap_err().to_string();
         assert!(error.contains("does not start with the keys of"), "{error}");
         assert_eq!(fs::read(&path).unwrap(), fs::read(&first).unwrap());
     }

@@ -25,6 +25,7 @@ use crate::bucket::{
 };
 use crate::dev_dir::{self, DATA_DIR, store};
 use crate::exit::ProblemsError;
+use crate::files::{InputFile, KeyFile};
 use crate::output::{Output, ignore_closed, shell_quote};
 use crate::recovery_report::print_report;
 
@@ -192,7 +193,7 @@ async fn build(bucket: &Bucket, options: Options, args: &Args) -> anyhow::Result
         // Write these files only after the objects were checked, so that a wrong key or store is
         // not left in the directory.
         if let Some(kek_file) = &args.bucket.kek_file {
-            install_key(kek_file, &path.join("kek"), &bucket.keks)?;
+            install_key(kek_file, &path.join("kek"), &bucket.key_file)?;
         }
         store::record(
             path,
@@ -241,24 +242,25 @@ fn explain_probe_error(error: ProbeError) -> anyhow::Error {
 }
 
 /// Copies the key file to the location where `pyramid dev` expects it.
-fn install_key(from: &Path, to: &Path, keks: &Keks) -> anyhow::Result<()> {
+fn install_key(from: &InputFile, to: &Path, key_file: &KeyFile) -> anyhow::Result<()> {
     if to.exists() {
         ensure!(
-            Keks::load(to)? == *keks,
-            "{} contains different keys than {}; move the first file away, and keep it for as \
+            Keks::load(to)? == key_file.keks,
+            "{} contains different keys than {from}; move the first file away, and keep it for as \
              long as an object may need its keys",
-            to.display(),
-            from.display()
+            to.display()
         );
         return Ok(());
+    }
+    if let Some(text) = &key_file.text {
+        let written = dev_dir::write(to, text.as_bytes());
+        return written.with_context(|| format!("copy {from} to {}", to.display()));
     }
     let copy = |from: &Path, to: &Path| {
         let written = fs::read(from).and_then(|key| dev_dir::write(to, &key));
         written.with_context(|| format!("copy {} to {}", from.display(), to.display()))
     };
-    if !from.is_dir() {
-        return copy(from, to);
-    }
+    let from = from.path().context("the keys are not in a directory")?;
     // The source is laid out like a mounted Secret, with one file per key.
     let temporary = to.with_extension("new");
     if temporary.exists() {

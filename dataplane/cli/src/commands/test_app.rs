@@ -13,9 +13,8 @@ mod rules;
 mod sequences;
 mod setup;
 
-use std::path::PathBuf;
-
 use anyhow::ensure;
+use prost::Message as _;
 use pyramid_protocol::pb::v1 as pb;
 use serde::Serialize;
 
@@ -23,11 +22,14 @@ use self::probe::{CheckResult, Failure, Probe, Verdict};
 use self::rules::{RULES, Rule, SURVIVAL};
 use self::setup::Setup;
 use crate::exit::{EXIT_INCOMPLETE, EXIT_PROBLEMS, ProblemsError};
+use crate::files::InputFile;
 use crate::output::{Output, ignore_closed, pluralize, print_notice};
-use crate::records::input::{InputLine, InputSource, LineFormat, LineRules, LineStream};
+use crate::records::input::{InputSource, LineFormat, LineRules, LineStream};
 
 /// The number of samples that are read. A run applies fewer records than this.
 const SAMPLES_MAX: usize = 10_000;
+/// No further samples are read once they have this size.
+const SAMPLES_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -59,9 +61,9 @@ pub(crate) struct Args {
     )]
     records: Vec<String>,
 
-    /// File with the value of one such record per line.
+    /// File with the value of one such record per line. `-` is standard input.
     #[arg(long, value_name = "FILE", conflicts_with = "records")]
-    file: Option<PathBuf>,
+    file: Option<InputFile>,
 
     /// The lines are whole records, as `pyramid stream read --output json` prints them.
     #[arg(long)]
@@ -233,24 +235,31 @@ async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
     let source = source.unwrap_or_else(|| InputSource::Lines(args.records.clone()));
     let mut input = LineStream::open(source, rules).await?;
     let mut samples = Vec::new();
+    let mut bytes = 0;
+    let mut anomaly = None;
     while samples.len() < SAMPLES_MAX
+        && bytes < SAMPLES_BYTES_MAX
         && let Some(lines) = input.next().await
     {
         let lines = lines?
             .into_iter()
             .filter(|line| !line.erased && (args.file.is_none() || !line.value.is_empty()));
-        samples.extend(lines.map(
-            |InputLine {
-                 key,
-                 value,
-                 headers,
-                 ..
-             }| pb::Record {
-                key,
-                value,
-                headers,
+        for line in lines {
+            anomaly = anomaly.or_else(|| Some((line.number, line.anomaly()?)));
+            let sample = pb::Record {
+                key: line.key,
+                value: line.value,
+                headers: line.headers,
                 erased: false,
-            },
+            };
+            bytes += sample.encoded_len();
+            samples.push(sample);
+        }
+    }
+    if let Some((number, anomaly)) = anomaly {
+        print_notice(&format!(
+            "line {number} {anomaly}, which is part of the sample; use `dos2unix` to remove it from \
+             a file"
         ));
     }
     ensure!(!samples.is_empty(), "there is no sample record");

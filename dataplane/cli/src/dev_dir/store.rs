@@ -21,8 +21,8 @@ use pyramid_writer::replica::check_prefix_is_unused;
 use tokio::time::timeout;
 
 use super::DevDir;
-use crate::dev_dir;
 use crate::output::print_notice;
+use crate::{dev_dir, git_ignore};
 
 /// How long startup waits for the object store to respond before continuing without it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -204,6 +204,23 @@ impl SelectedStore {
         };
         store.ensure_unchanged(&dir.path)?;
         Ok(store)
+    }
+
+    /// Keeps a local store outside the data directory out of Git.
+    pub(crate) fn ignore_in_git(&self, dir: &DevDir) {
+        let Some(directory) = self.directory.as_ref().filter(|it| **it != dir.objects) else {
+            return;
+        };
+        let prefix = git_ignore::literal_pattern(self.objects.store_prefix.trim_matches('/'));
+        let cluster_id = "[0-9a-f]".repeat(32);
+        let clusters = format!("{}/{cluster_id}/", prefix.trim_end_matches('/'));
+        let own_patterns = ["/.pyramid-store/", clusters.as_str()];
+        // The Writer creates the directory too, and reports why it cannot.
+        drop(git_ignore::create_directory(
+            directory,
+            0o777,
+            &own_patterns,
+        ));
     }
 
     fn ensure_unchanged(&self, data_dir: &Path) -> anyhow::Result<()> {

@@ -4,13 +4,11 @@
 //! runtime. It pauses when [`QUEUE_LEN_MAX`] blocks are queued. A regular file is read twice, so
 //! that no line is returned unless all of them are valid.
 //!
-//! Input that is not text is rejected, unless the user asks for it. In the JSON formats, byte order
-//! marks and carriage returns are stripped and blank lines are skipped, because they are never
-//! significant there.
+//! Input that is not text is rejected, unless the user asks for it. In the JSON formats, the input
+//! is [decoded](pyramid_runtime::input::decode), carriage returns are stripped and blank lines are
+//! skipped, because none of that changes a JSON value. In the others, a line keeps its bytes.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
-use std::path::PathBuf;
+use std::io::{BufReader, Read};
 
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
@@ -25,6 +23,7 @@ use tokio::sync::mpsc;
 use super::erased_keys::ErasedKeys;
 use super::key;
 use crate::export_file::{ExportChecker, ExportMetadata, Marker};
+use crate::files::{self, InputFile};
 
 /// The size of the read buffer in bytes.
 const BLOCK_LEN: usize = 256 << 10;
@@ -32,17 +31,14 @@ const QUEUE_LEN_MAX: usize = 8;
 
 /// Some editors write this at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// The maximum number of bytes around a line's content: a byte order mark and CRLF.
-const FRAMING_LEN_MAX: usize = BYTE_ORDER_MARK.len() + b"\r\n".len();
 
 /// The maximum length of a line with a whole record. JSON needs up to six bytes for one.
-const RECORD_LINE_LEN_MAX: usize = 8 * RECORD_BYTES_MAX;
+pub(crate) const RECORD_LINE_LEN_MAX: usize = 8 * RECORD_BYTES_MAX;
 
 #[derive(Debug)]
 pub(crate) enum InputSource {
     Lines(Vec<String>),
-    File(PathBuf),
-    StandardInput,
+    File(InputFile),
 }
 
 /// What a line must be.
@@ -63,8 +59,9 @@ pub(crate) enum LineFormat {
 /// A line is not text. Cutting such input at newline bytes would give useless records.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the input is not text (line {0} has a NUL or invalid UTF-8); decompress it, convert it with \
-     `iconv`, or pass --format binary to append its lines as they are"
+    "the input is not text (line {0} has a NUL or invalid UTF-8); decompress it, convert it \
+     from an encoding such as UTF-16 with `iconv`, or pass --format binary to append its lines as \
+     they are"
 )]
 struct NotText(u64);
 
@@ -171,22 +168,20 @@ impl LineStream {
                 let lines = lines.collect::<anyhow::Result<_>>()?;
                 Box::new(move || drop(sender.blocking_send(Ok(InputEvent::Lines(lines)))))
             }
-            InputSource::File(path) => {
-                let name = path.display().to_string();
-                let file = File::open(&path).with_context(|| format!("open {name}"))?;
+            InputSource::File(file) => {
+                let name = file.to_string();
+                let open = || file.open().with_context(|| format!("open {name}"));
+                let input = open()?;
                 // A pipe or other special file can only be read once.
-                if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
-                    let first = File::open(&path).with_context(|| format!("open {name}"))?;
+                if file.is_regular() {
+                    let first = open()?;
                     let rules = rules.clone();
                     let validated = tokio::task::spawn_blocking(move || validate_all(first, rules));
                     end.export = validated
                         .await?
                         .with_context(|| format!("no records were appended from {name}"))?;
                 }
-                Box::new(move || send(file, &name, rules, &sender))
-            }
-            InputSource::StandardInput => {
-                Box::new(move || send(io::stdin().lock(), "standard input", rules, &sender))
+                Box::new(move || send(input, &name, rules, &sender))
             }
         };
         // The thread exits at the end of the input or when the receiver is dropped. `main` does not
@@ -408,8 +403,8 @@ fn without_location(error: &impl ToString) -> String {
         .to_owned()
 }
 
-struct LineSplitter<R> {
-    input: BufReader<R>,
+struct LineSplitter<'a> {
+    input: BufReader<Box<dyn Read + 'a>>,
     rules: LineRules,
     number: u64,
     /// The number of the last line, if it was left out.
@@ -417,11 +412,15 @@ struct LineSplitter<R> {
     export: ExportChecker,
 }
 
-impl<R: Read> LineSplitter<R> {
-    fn new(input: R, rules: LineRules) -> Self {
-        let input = BufReader::with_capacity(BLOCK_LEN, input);
+impl<'a> LineSplitter<'a> {
+    fn new(input: impl Read + 'a, rules: LineRules) -> Self {
+        let input: Box<dyn Read + 'a> = if rules.is_json() {
+            Box::new(pyramid_runtime::input::decode(input))
+        } else {
+            Box::new(input)
+        };
         Self {
-            input,
+            input: BufReader::with_capacity(BLOCK_LEN, input),
             export: ExportChecker::new(rules.target_id),
             rules,
             number: 0,
@@ -496,13 +495,9 @@ impl<R: Read> LineSplitter<R> {
             ..
         } = self.rules;
         let json = self.rules.is_json();
-        let mut value = Vec::new();
         // Read just enough to detect a line that is too long.
-        let read_max = u64::try_from(len_max.saturating_add(FRAMING_LEN_MAX)).unwrap_or(u64::MAX);
-        let read = (&mut self.input)
-            .take(read_max)
-            .read_until(b'\n', &mut value)?;
-        if read == 0 {
+        let mut value = files::read_line(&mut self.input, len_max.saturating_add("\r\n".len()))?;
+        if value.is_empty() {
             return Ok(None);
         }
         self.number += 1;
@@ -512,9 +507,6 @@ impl<R: Read> LineSplitter<R> {
         }
         if json && value.last() == Some(&b'\r') {
             value.pop();
-        }
-        if json && self.number == 1 && value.starts_with(BYTE_ORDER_MARK) {
-            value.drain(..BYTE_ORDER_MARK.len());
         }
         if needs_newline && !is_finished && value.len() <= len_max {
             self.unfinished = Some(self.number);
@@ -545,11 +537,8 @@ mod tests {
 
     /// Returns the lines of the input and its final result.
     fn lines(input: &[u8], json: bool) -> (Vec<InputLine>, Result<(), String>) {
-        let rules = rules(json);
-        let mut lines = LineSplitter {
-            input: BufReader::with_capacity(8, input),
-            ..LineSplitter::new(input, rules)
-        };
+        let mut lines = LineSplitter::new(input, rules(json));
+        lines.input = BufReader::with_capacity(8, lines.input.into_inner());
         let mut all = Vec::new();
         loop {
             let (block, end) = lines.read_block();
@@ -695,7 +684,7 @@ mod tests {
     #[tokio::test]
     async fn unterminated_last_line_can_be_deferred() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let path = || InputSource::File(file.path().to_owned());
+        let path = || InputSource::File(InputFile::Path(file.path().to_owned()));
         let take_all = async |needs_newline: bool| {
             let mut input = LineStream::open(
                 path(),
@@ -765,7 +754,12 @@ mod tests {
     #[tokio::test]
     async fn file_with_an_invalid_line_yields_nothing() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let open = || LineStream::open(InputSource::File(file.path().to_owned()), rules(true));
+        let open = || {
+            LineStream::open(
+                InputSource::File(InputFile::Path(file.path().to_owned())),
+                rules(true),
+            )
+        };
         file.as_file().write_all(b"{}\n").unwrap();
         let mut input = open().await.unwrap();
         assert_eq!(input.next().await.unwrap().unwrap(), [line(1, b"{}")]);

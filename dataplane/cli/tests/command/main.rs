@@ -12,6 +12,7 @@ mod dev;
 mod erase;
 mod errors;
 mod export;
+mod files;
 mod harness;
 mod help;
 #[cfg(feature = "kafka")]

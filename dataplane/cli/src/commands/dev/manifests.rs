@@ -4,8 +4,6 @@
 //! one Writer, and skips name the stream ids of another Writer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -23,6 +21,7 @@ use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
 
 use super::plan::{Delivery, Plan, PlanArgs};
+use crate::files::InputFile;
 use crate::output::print_notice;
 
 /// The files that kubectl reads in a directory.
@@ -32,19 +31,19 @@ const TOP_LEVEL_FIELDS: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "
 /// The manifest files, as they were last read.
 #[derive(Debug)]
 pub(super) struct Manifests {
-    paths: Vec<PathBuf>,
+    paths: Vec<InputFile>,
     /// The namespace of the local applications. It is fixed at the start, so that a reload renames
     /// nothing.
     namespace: Option<String>,
     /// The files, or why one cannot be read.
     files: Result<Files, String>,
     /// The text of standard input and of other pipes, which can be read only once.
-    piped: BTreeMap<PathBuf, String>,
+    piped: BTreeMap<InputFile, String>,
 }
 
 #[derive(Debug, Default, PartialEq)]
 struct Files {
-    texts: Vec<(PathBuf, String)>,
+    texts: Vec<(InputFile, String)>,
     /// Descriptions of the directory entries that were not read.
     ignored: BTreeSet<String>,
 }
@@ -96,9 +95,7 @@ impl Manifests {
             ..Objects::default()
         };
         for (path, text) in &files.texts {
-            objects
-                .parse(text)
-                .with_context(|| path.display().to_string())?;
+            objects.parse(text).with_context(|| path.to_string())?;
         }
         Ok(objects)
     }
@@ -124,56 +121,46 @@ impl Manifests {
     }
 }
 
-fn read_files(paths: &[PathBuf], piped: &mut BTreeMap<PathBuf, String>) -> anyhow::Result<Files> {
+fn read_files(
+    inputs: &[InputFile],
+    piped: &mut BTreeMap<InputFile, String>,
+) -> anyhow::Result<Files> {
     let mut files = Files::default();
-    for path in paths {
+    for input in inputs {
+        let path = input.path();
         ensure!(
-            !path.starts_with("http:") && !path.starts_with("https:"),
+            !path.is_some_and(|it| it.starts_with("http:") || it.starts_with("https:")),
             "-f cannot fetch a URL; use `curl URL | pyramid dev -f -`"
         );
-        let listed = list(path, &mut files.ignored);
-        for file in listed.with_context(|| format!("list {}", path.display()))? {
-            let text = read(&file, piped).with_context(|| format!("read {}", file.display()))?;
+        let listed = list(input, &mut files.ignored);
+        for file in listed.with_context(|| format!("list {input}"))? {
+            let text = read(&file, piped)?;
             files.texts.push((file, text));
         }
     }
     Ok(files)
 }
 
-fn read(path: &Path, piped: &mut BTreeMap<PathBuf, String>) -> anyhow::Result<String> {
-    if let Some(text) = piped.get(path) {
+fn read(file: &InputFile, piped: &mut BTreeMap<InputFile, String>) -> anyhow::Result<String> {
+    if let Some(text) = piped.get(file) {
         return Ok(text.clone());
     }
-    let text = if path == Path::new("-") {
-        let mut bytes = Vec::new();
-        io::stdin().read_to_end(&mut bytes)?;
-        decode(bytes)?
-    } else if fs::metadata(path)?.is_file() {
-        return decode(fs::read(path)?);
-    } else {
-        decode(fs::read(path)?)?
-    };
-    piped.insert(path.to_owned(), text.clone());
+    // An editor may replace the file while it is read, so that it is missing afterwards.
+    let is_pipe = file
+        .path()
+        .is_none_or(|path| path.metadata().is_ok_and(|it| !it.is_file()));
+    let text = file.parse_text(Ok)?;
+    if is_pipe {
+        piped.insert(file.clone(), text.clone());
+    }
     Ok(text)
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark, which `>` writes on Windows.
-fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
-    let to_unit: fn([u8; 2]) -> u16 = match bytes.first_chunk::<2>().copied() {
-        Some([0xff, 0xfe]) => u16::from_le_bytes,
-        Some([0xfe, 0xff]) => u16::from_be_bytes,
-        _ => return Ok(String::from_utf8(bytes)?),
-    };
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    ensure!(rest.is_empty(), "the UTF-16 text is truncated");
-    Ok(char::decode_utf16(pairs.iter().copied().map(to_unit)).collect::<Result<String, _>>()?)
-}
-
 /// Returns the file itself, or the manifests directly in a directory.
-fn list(path: &Path, ignored: &mut BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
-    if !path.is_dir() {
-        return Ok(vec![path.to_owned()]);
-    }
+fn list(input: &InputFile, ignored: &mut BTreeSet<String>) -> io::Result<Vec<InputFile>> {
+    let Some(path) = input.path().filter(|it| it.is_dir()) else {
+        return Ok(vec![input.clone()]);
+    };
     let mut files = Vec::new();
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -187,7 +174,7 @@ fn list(path: &Path, ignored: &mut BTreeSet<String>) -> io::Result<Vec<PathBuf>>
                 .extension()
                 .is_some_and(|own| EXTENSIONS.iter().any(|it| own == *it));
         match (file.is_dir(), is_manifest, is_hidden) {
-            (false, true, false) => files.push(file),
+            (false, true, false) => files.push(InputFile::Path(file)),
             (false, true, true) => ignored.extend([format!("hidden file {}", file.display())]),
             (true, _, false) => ignored.extend([format!("directory {}", file.display())]),
             (false, false, false) => ignored.extend([format!("file {}", file.display())]),
@@ -200,7 +187,6 @@ fn list(path: &Path, ignored: &mut BTreeSet<String>) -> io::Result<Vec<PathBuf>>
 
 /// Parses YAML documents, or JSON objects that follow each other.
 fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    let text = text.trim_start_matches('\u{feff}');
     let as_json: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text)
         .into_iter::<Value>()
         .collect();
@@ -608,7 +594,7 @@ mod tests {
         let typo = object("pyramid.io/v1", "Stream", "d");
         let writer = object(&ours, "Writer", "w");
         let mut objects = Objects::default();
-        objects.parse(&format!("\u{feff}{a}\n{b}{typo}")).unwrap();
+        objects.parse(&format!("{a}\n{b}{typo}")).unwrap();
         let list =
             format!("apiVersion: v1\nkind: List\nitems:\n- {c}\n- {writer}\n---\nx: 1\n---\n");
         objects.parse(&list).unwrap();
@@ -647,20 +633,6 @@ mod tests {
                 .unwrap();
             let names: Vec<_> = objects.streams.iter().map(ResourceExt::name_any).collect();
             assert_eq!(names, ["a", "b"]);
-        }
-    }
-
-    #[test]
-    fn utf16_is_decoded_by_its_byte_order_mark() {
-        for bytes in [
-            &b"\xff\xfe\xe9\0"[..],
-            b"\xfe\xff\0\xe9",
-            b"\xef\xbb\xbf\xc3\xa9",
-        ] {
-            assert_eq!(decode(bytes.to_vec()).unwrap(), "\u{feff}é");
-        }
-        for bytes in [&b"\xff\xfe\xe9"[..], b"\xff\xfe\0\xd8", b"\xe9\0"] {
-            assert!(decode(bytes.to_vec()).is_err());
         }
     }
 

@@ -11,6 +11,7 @@ use pyramid_pusher::outbox;
 use pyramid_runtime::net::is_loopback;
 
 use crate::commands::sub::ParkingArgs;
+use crate::files::InputFile;
 
 /// The heading of the listen addresses in `--help`.
 pub(super) const NETWORK_HEADING: &str = "Network options";
@@ -55,7 +56,7 @@ pub(super) struct PlanArgs {
     /// when they change. A manifest never shortens a retention, and a reload never raises shards or
     /// renames a subscription. `-` is standard input. Other kinds are listed and ignored. Can be repeated.
     #[arg(short, long = "file", value_name = "PATH", value_delimiter = ',')]
-    pub(super) files: Vec<PathBuf>,
+    pub(super) files: Vec<InputFile>,
 
     /// Namespace whose objects keep their plain names. All others are named NAMESPACE/NAME.
     /// Default: the namespace of all objects, or none if one of them has none.

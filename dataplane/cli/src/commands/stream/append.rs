@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io::IsTerminal;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -24,7 +24,8 @@ use super::cursor;
 use crate::backend::BackendArgs;
 use crate::connection::{AccessMethod, explain, explain_refusal, get_stream};
 use crate::exit::UsageError;
-use crate::output::{self, Output, ProgressIndicator, pluralize, print_notice};
+use crate::files::{DASH, InputFile};
+use crate::output::{self, Output, ProgressIndicator, pluralize, print_notice, shell_quote};
 use crate::records::erased_keys::ErasedKeys;
 use crate::records::input::{InputSource, LineFormat, LineRules, LineStream};
 use crate::records::key;
@@ -70,20 +71,22 @@ not pipe from a command that may fail.
 Input that is not UTF-8 text, and oversized lines, are rejected. Files are validated before
 anything is appended. Standard input is appended up to the first invalid line.
 
-With --format jsonl, blank lines are skipped and CRLF line endings are stripped. Without it, a
-blank line is a record, and the carriage return becomes part of the record.")]
+With --format jsonl, blank lines are skipped, a byte order mark and CRLF line endings are stripped,
+and UTF-16 with such a mark is converted. Without it, a blank line is a record, and the mark and the
+carriage return become part of the record.")]
 pub(super) struct Args {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]
     name: StreamName,
 
-    /// Record values. Default: one record per line of standard input.
+    /// Record values. A lone value that is `-` or names an existing file must follow `--`. Default:
+    /// one record per line of standard input.
     #[arg(value_name = "RECORD", conflicts_with = "file")]
     records: Vec<String>,
 
-    /// Append one record per line of this file. Use - for standard input.
+    /// Append one record per line of this file. `-` is standard input.
     #[arg(long, value_name = "FILE")]
-    file: Option<PathBuf>,
+    file: Option<InputFile>,
 
     /// What each line of the input must be. Default: text.
     #[arg(long, value_enum, value_name = "FORMAT")]
@@ -154,20 +157,22 @@ pub(super) async fn run(
             "--key-field needs JSON lines; leave out --format".to_owned()
         )),
     };
-    let file = file.filter(|file| file != Path::new("-"));
+    let source = match file {
+        Some(file) => InputSource::File(file),
+        None if records.is_empty() => InputSource::File(InputFile::StandardInput),
+        None => {
+            check_lone_record(&records)?;
+            InputSource::Lines(records)
+        }
+    };
     let (target, name) = backend.resolve_stream(name).await?;
     let access = target.access();
     let client = target.client().await?;
     if matches!(access, AccessMethod::Pusher) {
         wait_for_pusher(&client, &name).await?;
     }
-    let progress = progress(file.as_ref(), records.is_empty());
-    let source = match file {
-        Some(file) => InputSource::File(file),
-        None if records.is_empty() => InputSource::StandardInput,
-        None => InputSource::Lines(records),
-    };
-    if matches!(source, InputSource::StandardInput) && std::io::stdin().is_terminal() {
+    let progress = progress(&source);
+    if is_interactive(&source) {
         print_notice("reading one record per line; press Ctrl-D to finish");
     }
     let rules = LineRules::new(format, template.value_len_max());
@@ -233,6 +238,31 @@ pub(super) async fn run(
     .await
     .context("all records are imported, but not the cursors; fix this, and repeat the command")?;
     report(&name, &totals, &batches, start.elapsed(), output)
+}
+
+/// Refuses a lone value that was probably meant as the input, which would be dropped.
+fn check_lone_record(records: &[String]) -> anyhow::Result<()> {
+    let [value] = records else {
+        return Ok(());
+    };
+    let path = Path::new(value);
+    let what = if value == DASH {
+        "standard input"
+    } else if path.exists() && !path.is_dir() {
+        "that file"
+    } else {
+        return Ok(());
+    };
+    // clap does not report the `--`. If anything follows it, the last argument does, which is the value.
+    let mut escaped = std::env::args_os().skip_while(|it| it != "--");
+    if escaped.nth(1).is_some() {
+        return Ok(());
+    }
+    let value = shell_quote(value);
+    bail!(UsageError(format!(
+        "nothing was appended, because {value} could be a value or the input; pass `--file {value}` \
+         to append the lines of {what}, or end the command with `-- {value}` to append this value"
+    )))
 }
 
 /// Waits until the pusher reaches a Writer. A Job that is deployed together with its Stream would
@@ -513,16 +543,22 @@ impl Appender {
 }
 
 /// Returns a progress bar for a file or a pipe, and a hidden one for interactive input.
-fn progress(file: Option<&PathBuf>, is_standard_input: bool) -> ProgressIndicator {
-    if let Some(file) = file {
-        let progress = ProgressIndicator::bytes();
-        progress.bytes_total(std::fs::metadata(file).map_or(0, |metadata| metadata.len()));
-        progress
-    } else if is_standard_input && !std::io::stdin().is_terminal() {
-        ProgressIndicator::bytes()
-    } else {
-        ProgressIndicator::hidden()
+fn progress(source: &InputSource) -> ProgressIndicator {
+    let InputSource::File(file) = source else {
+        return ProgressIndicator::hidden();
+    };
+    if is_interactive(source) {
+        return ProgressIndicator::hidden();
     }
+    let progress = ProgressIndicator::bytes();
+    if let Some(path) = file.path() {
+        progress.bytes_total(path.metadata().map_or(0, |metadata| metadata.len()));
+    }
+    progress
+}
+
+fn is_interactive(source: &InputSource) -> bool {
+    matches!(source, InputSource::File(InputFile::StandardInput)) && std::io::stdin().is_terminal()
 }
 
 /// Parses `NAME=VALUE`.

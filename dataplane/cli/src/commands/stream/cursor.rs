@@ -1,7 +1,6 @@
 //! Implements `pyramid stream cursor list`, `set`, `remove` and `allow-new`.
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Subcommand;
@@ -19,6 +18,7 @@ use crate::admin::AdminConnection;
 use crate::backend::{Backend, BackendArgs};
 use crate::certificates::IdentityArg;
 use crate::connection::{AccessMethod, WriterTarget, explain, explain_missing, get_stream};
+use crate::files::InputFile;
 use crate::output::{Output, confirm, format_table, format_time, pluralize, print_notice};
 use crate::recovery_report::LOST_CURSORS_ADVICE;
 
@@ -84,9 +84,9 @@ pub(super) struct SetArgs {
     owner: Option<String>,
 
     /// Set every cursor in this file, which has the format of `pyramid stream cursor ls --output
-    /// json`. After a failure, repeat the command.
+    /// json`. `-` is standard input. After a failure, repeat the command.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "value"])]
-    file: Option<PathBuf>,
+    file: Option<InputFile>,
 
     /// Do not ask for confirmation.
     #[arg(long)]
@@ -202,7 +202,7 @@ async fn set(args: SetArgs, backend: Backend, output: &mut Output) -> anyhow::Re
         yes,
     } = args;
     let changes = match file {
-        Some(file) => read_file(&file).with_context(|| format!("read {}", file.display()))?,
+        Some(file) => file.parse_text(|text| parse_cursors(&text))?,
         None => vec![pb::SetCursor {
             name: name.unwrap_or_default(),
             value,
@@ -323,16 +323,15 @@ fn check_changes(stored: &[pb::Cursor], changes: &[pb::SetCursor]) -> anyhow::Re
 }
 
 /// Reads the output of [`to_json`].
-fn read_file(path: &Path) -> anyhow::Result<Vec<pb::SetCursor>> {
+fn parse_cursors(text: &str) -> anyhow::Result<Vec<pb::SetCursor>> {
     #[derive(Deserialize)]
     struct CursorLine {
         name: String,
         value: String,
         owner: Option<String>,
     }
-    let text = std::fs::read_to_string(path)?;
     let mut changes = Vec::new();
-    for line in serde_json::Deserializer::from_str(&text).into_iter::<CursorLine>() {
+    for line in serde_json::Deserializer::from_str(text).into_iter::<CursorLine>() {
         let CursorLine { name, value, owner } =
             line.context("expected the output of `pyramid stream cursor ls --output json`")?;
         changes.push(pb::SetCursor {

@@ -9,7 +9,6 @@ mod target;
 
 use std::collections::BTreeSet;
 use std::mem;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -26,6 +25,7 @@ use self::selectors::{RangeArg, parse_keys, parse_positions};
 use self::target::{KeyCount, KeyCounts, Target};
 use crate::backend::BackendArgs;
 use crate::connection::ChunkArgs;
+use crate::files::InputFile;
 use crate::output::{Output, confirm, ignore_closed, pluralize, print_notice, shell_quote};
 use crate::records::key::parse_flag;
 
@@ -73,7 +73,7 @@ pub(super) struct Args {
     /// Read keys from a file, with one percent-encoded key per line. `-` is standard input. Can be
     /// repeated.
     #[arg(long = "file", value_name = "FILE", group = "selectors")]
-    key_files: Vec<PathBuf>,
+    key_files: Vec<InputFile>,
 
     /// Erase the record at this offset or position. `20..30` selects the offsets 20 to 29. Can be
     /// repeated.
@@ -83,7 +83,7 @@ pub(super) struct Args {
     /// Erase the records that `pyramid stream read --output json` has printed to this file. Each
     /// line needs only its `next`. `-` is standard input. Can be repeated.
     #[arg(long = "positions", value_name = "FILE", group = "selectors")]
-    position_files: Vec<PathBuf>,
+    position_files: Vec<InputFile>,
 
     /// Why the records are erased, in at most 256 bytes. It is stored and logged, so name a ticket
     /// and not the person.
@@ -242,12 +242,12 @@ async fn prepare(args: &Args, backend: BackendArgs) -> anyhow::Result<(Vec<Targe
 
 fn read_selectors(args: &Args) -> anyhow::Result<(KeyCounts, Vec<RangeArg>)> {
     let mut keys = args.keys.clone();
-    for path in &args.key_files {
-        keys.extend(parse_file(path, parse_keys)?);
+    for file in &args.key_files {
+        keys.extend(file.parse_text(|text| parse_keys(&text))?);
     }
     let mut ranges = args.offsets.clone();
-    for path in &args.position_files {
-        ranges.extend(parse_file(path, parse_positions)?);
+    for file in &args.position_files {
+        ranges.extend(file.read_with(parse_positions)?);
     }
     let whole = pb::EraseRequest {
         keys,
@@ -267,17 +267,6 @@ fn read_selectors(args: &Args) -> anyhow::Result<(KeyCounts, Vec<RangeArg>)> {
             .collect(),
         ranges,
     ))
-}
-
-fn parse_file<T>(path: &Path, parse: fn(&str) -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let (text, source) = if path == Path::new("-") {
-        let text = std::io::read_to_string(std::io::stdin());
-        (text, "standard input".to_owned())
-    } else {
-        (std::fs::read_to_string(path), path.display().to_string())
-    };
-    let action = || format!("read {source}");
-    parse(&text.with_context(action)?).with_context(action)
 }
 
 /// Gives each range to the stream that it belongs to.

@@ -1,5 +1,6 @@
 //! Parses the keys, offsets and positions that select the records of an erasure.
 
+use std::io::{BufReader, Read};
 use std::ops::Range;
 use std::str::FromStr;
 
@@ -8,10 +9,16 @@ use bytes::Bytes;
 use pyramid_client::Client;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position, PositionToken, StreamName};
+use pyramid_runtime::input;
 use serde::Deserialize;
 
+use crate::files;
+use crate::records::input::RECORD_LINE_LEN_MAX;
 use crate::records::key;
 use crate::records::offset::OffsetArg;
+
+/// The maximum number of lines in a file of keys or positions, because all are held in memory.
+const LINES_MAX: usize = 1_000_000;
 
 /// A range of at least one offset.
 #[derive(Clone, Copy, Debug)]
@@ -72,16 +79,24 @@ impl RangeArg {
     }
 }
 
-/// Returns the lines that are not empty, with their numbers.
-fn numbered_lines(text: &str) -> impl Iterator<Item = (u64, &str)> {
-    let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
-    lines.filter(|(_, line)| !line.is_empty())
+fn check_line_count(count: usize) -> anyhow::Result<()> {
+    ensure!(
+        count <= LINES_MAX,
+        "the input has more than the limit of {LINES_MAX} lines; split it, and erase each part"
+    );
+    Ok(())
 }
 
 /// Parses one key per line. A key with a stray character would silently erase nothing.
 pub(super) fn parse_keys(text: &str) -> anyhow::Result<Vec<Bytes>> {
+    check_line_count(text.lines().take(LINES_MAX + 1).count())?;
     let mut keys = Vec::new();
-    for (number, line) in numbered_lines(text) {
+    for (number, line) in (1_u64..).zip(text.lines()).filter(|it| !it.1.is_empty()) {
+        ensure!(
+            !line.contains('\u{feff}'),
+            "line {number} has a byte order mark, as where files were joined; pass each file with \
+             its own --file"
+        );
         ensure!(
             line == line.trim() && !line.contains(char::is_control),
             "line {number} has a control character, or a space at one end; remove it, or \
@@ -103,10 +118,26 @@ pub(super) fn parse_keys(text: &str) -> anyhow::Result<Vec<Bytes>> {
 }
 
 /// Parses the JSON lines that a search has printed. No error quotes a line, which may be a secret.
-pub(super) fn parse_positions(text: &str) -> anyhow::Result<Vec<RangeArg>> {
+///
+/// The lines have whole records, so the input may be far larger than the memory.
+pub(super) fn parse_positions(file: impl Read) -> anyhow::Result<Vec<RangeArg>> {
+    let mut lines = BufReader::new(input::decode(file));
     let mut ranges = Vec::new();
-    for (number, line) in numbered_lines(text) {
-        ranges.push(parse_found(line).with_context(|| {
+    for number in 1.. {
+        let line = files::read_line(&mut lines, RECORD_LINE_LEN_MAX + 1)?;
+        if line.is_empty() {
+            break;
+        }
+        check_line_count(number)?;
+        ensure!(
+            line.len() <= RECORD_LINE_LEN_MAX,
+            "line {number} is longer than the limit of {RECORD_LINE_LEN_MAX} bytes"
+        );
+        let line = input::into_text(line).with_context(|| format!("line {number}"))?;
+        if line.trim().is_empty() {
+            continue;
+        }
+        ranges.push(parse_found(&line).with_context(|| {
             format!(
                 "line {number} is not a JSON record with `next`, as `pyramid stream read --output \
                  json` prints it"
@@ -179,9 +210,18 @@ mod tests {
 
     #[test]
     fn stray_characters_never_become_part_of_a_key() {
-        let keys = parse_keys("\u{feff}ann\r\n\nb b%20\neve").unwrap();
+        let keys = parse_keys("ann\r\n\nb b%20\neve").unwrap();
         assert_eq!(keys, ["ann", "b b ", "eve"]);
-        for text in ["", "\n", "ann \n", "ann\t17", "ann\rbob", "ann%", "\"ann\""] {
+        for text in [
+            "",
+            "\n",
+            "ann \n",
+            "ann\t17",
+            "ann\rbob",
+            "ann%",
+            "\"ann\"",
+            "bob\n\u{feff}ann",
+        ] {
             let error = format!("{:#}", parse_keys(text).unwrap_err());
             assert!(!error.contains("ann"), "{error}");
         }
@@ -190,14 +230,28 @@ mod tests {
     #[test]
     fn found_record_lies_before_its_next() {
         let line = r#"{"offset":7,"next":"4711:1:8","value":"tea"}"#;
-        let range = parse_positions(line).unwrap()[0];
+        let range = parse_positions(line.as_bytes()).unwrap()[0];
         assert_eq!(
             (range.stream_id(), range.start.get(), range.end.get()),
             (Some(4711), 7, 8)
         );
         parse_keys(line).unwrap_err();
         for text in ["", "4711:1:8", r#"{"offset":7}"#, &line.replace(":7", ":8")] {
-            parse_positions(text).unwrap_err();
+            parse_positions(text.as_bytes()).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn number_of_lines_is_limited() {
+        let position = r#"{"next":"4711:1:8"}"#;
+        let longest = "\n".repeat(LINES_MAX - 1);
+        parse_keys(&format!("{longest}ann\n")).unwrap();
+        parse_positions(format!("{longest}{position}\n").as_bytes()).unwrap();
+        for error in [
+            parse_keys(&format!("\n{longest}ann")).unwrap_err(),
+            parse_positions(format!("\n{longest}{position}").as_bytes()).unwrap_err(),
+        ] {
+            assert!(error.to_string().contains("1000000 lines"), "{error}");
         }
     }
 
