@@ -30,14 +30,12 @@ INTERFACES = {
     "sqlite.sql": (sql.reader("sqlite"), sql.unrevised_changes("SQLite")),
 }
 
-DEPRECATED = "deprecated.txt"
-# The number of minor versions that must have warned of a removal.
-WARNING_VERSIONS_MIN = 2
+CHANGELOG = "docs/reference/changelog.md"
 
 ADVICE = """
 These changes break what a release has promised in docs/reference/compatibility.md.
 Keep the old form working, and add the new one beside it. Do not edit a baseline.
-To remove it in a later minor version, see docs/internals/compatibility-checks.md#removing-something.
+To break it on purpose, see docs/internals/compatibility-checks.md#breaking-something-on-purpose.
 To change the SQL, see docs/internals/compatibility-checks.md#changing-the-sql.
 If a change breaks nothing, such as a looser validation rule, copy its line without the version
 into e2e/tools/compatibility/harmless.txt, below a comment that says why."""
@@ -55,33 +53,18 @@ def entries(path):
     return {line for line in path.read_text("utf-8").splitlines() if line and not line.startswith("#")}
 
 
-def is_removable(file, change):
-    """Returns False for stored data, the SQL and the protocols of applications, which are promised forever."""
-    if file == "protos.binpb":
-        return change.startswith(protos.INTERNAL_APIS)
-    return file != "openapi.yaml" and not file.endswith(".sql")
+def may_break(file, change):
+    """Returns False for a stored format and for SQL without a new revision, which no step of a user can make up for."""
+    return not file.endswith(".sql") and not change.startswith(protos.STORED)
 
 
-def matches(pattern, change):
-    return re.fullmatch(".*".join(map(re.escape, pattern.split("*"))), change)
-
-
-def announced(changes, deprecations, version):
-    """Returns the changes that `version` may have, because enough releases have warned of them.
-
-    `changes` maps each change to the releases that still had the old form, and `deprecations` maps
-    each release to its patterns.
-    """
-    allowed = set()
-    last_patches = {it[:2]: it for it in sorted(map(numbers, (*deprecations, version)))}
-    for change, releases in changes.items():
-        warned = {numbers(it) for it in releases if any(matches(pattern, change) for pattern in deprecations[it])}
-        # Only the last minor versions with the old form count, because a warning can be withdrawn.
-        # The last patch release of each must still have the old form, and warn.
-        minors = sorted({numbers(it)[:2] for it in releases})[-WARNING_VERSIONS_MIN:]
-        if sum(last_patches[it] in warned for it in minors) == WARNING_VERSIONS_MIN:
-            allowed.add(change)
-    return allowed
+def deliberate_breaks():
+    """Returns the changes in breaks.txt. Exits unless the changelog has the step of each."""
+    changelog = (ROOT / CHANGELOG).read_text("utf-8")
+    steps = dict(line.partition(" => ")[::2] for line in entries(HERE / "breaks.txt"))
+    if unannounced := sorted(change for change, step in steps.items() if not step.strip() or step not in changelog):
+        sys.exit("\n".join([f"{CHANGELOG} lacks the steps of these lines of e2e/tools/compatibility/breaks.txt:", *unannounced]))
+    return steps.keys()
 
 
 def freeze(current):
@@ -93,7 +76,6 @@ def freeze(current):
     baseline.mkdir()
     for file, content in current.items():
         (baseline / file).write_bytes(content)
-    (baseline / DEPRECATED).write_bytes((HERE / DEPRECATED).read_bytes())
     print(f"wrote {name}")
 
 
@@ -102,19 +84,20 @@ def check(current):
     if not baselines:
         sys.exit("e2e/tools/compatibility has no baseline; restore it, or run `make freeze`")
     versions = {}
-    removable = {}
+    breakable = set()
     for baseline in baselines:
         for file, (_, changes) in INTERFACES.items():
             for change in set(changes((baseline / file).read_bytes(), current[file])):
                 versions.setdefault(change, []).append(baseline.name)
-                if is_removable(file, change):
-                    removable[change] = versions[change]
-    deprecations = {it.name: entries(it / DEPRECATED) for it in baselines}
+                if may_break(file, change):
+                    breakable.add(change)
     harmless = entries(HERE / "harmless.txt")
-    if breaking := sorted(versions.keys() - harmless - announced(removable, deprecations, current_version())):
+    deliberate = deliberate_breaks()
+    if breaking := sorted(versions.keys() - harmless - (deliberate & breakable)):
         sys.exit("\n".join([*(f"since {versions[it][0]}: {it}" for it in breaking), ADVICE]))
-    if unused := sorted(harmless - versions.keys()):
-        sys.exit("\n".join(["remove these lines from e2e/tools/compatibility/harmless.txt, because they match no change:", *unused]))
+    for file, listed in [("harmless.txt", harmless), ("breaks.txt", deliberate)]:
+        if unused := sorted(listed - versions.keys()):
+            sys.exit("\n".join([f"remove these lines from e2e/tools/compatibility/{file}, because they match no change:", *unused]))
     print(f"no breaking changes since {', '.join(path.name for path in baselines)}")
 
 

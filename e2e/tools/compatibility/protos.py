@@ -8,9 +8,9 @@ from pathlib import Path
 
 BUF = Path(__file__).resolve().parents[3] / ".tools/buf"
 
-INTERNAL_APIS = ("pyramid/v1/admin.proto", "pyramid/v1/raft.proto")
+STORED = "pyramid/stored"
 # Applications generate no code from these, so only their wire format is promised.
-INTERNAL = ["pyramid/stored", *INTERNAL_APIS]
+INTERNAL = [STORED, "pyramid/v1/admin.proto", "pyramid/v1/raft.proto"]
 # A reader refuses stored data with a field or value that it does not know, even if its number is reserved.
 STORED_RULES = ["FIELD_NO_DELETE", "ENUM_VALUE_NO_DELETE", "FIELD_SAME_TYPE", "FIELD_SAME_CARDINALITY"]
 RULES = [

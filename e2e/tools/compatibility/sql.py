@@ -3,20 +3,22 @@
 A baseline has the whole files, so that e2e/tests/databases/test_upgrade.py can install and upgrade them.
 """
 
+import os
 import re
+import subprocess
+import sys
 
-MIGRATIONS = "dataplane/sql"
+
+def program(root):
+    return root / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/pyramid"
 
 
 def reader(database):
-    """Returns a function that makes the migration for this database from a checkout."""
+    """Returns a function that gets the migration for this database from a checkout's built CLI."""
     def read(root):
-        crate = root / MIGRATIONS
-        if database != "postgresql":
-            return (crate / f"{database}.sql").read_bytes()
-        revision = re.search(r"(?:latest:|REVISION: u32 =) (\d+)", (crate / "src/revision.rs").read_text("utf-8"))[1]
-        sql = (crate / "postgresql/migration.sql").read_text("utf-8").replace("@revision@", revision)
-        return re.sub(r"(?m)^-- include: (\S+)\n", lambda it: (crate / "postgresql" / it[1]).read_text("utf-8"), sql).encode()
+        if not program(root).exists():
+            sys.exit(f"{program(root)} is missing; run `make build`")
+        return subprocess.check_output([program(root), "sql", database])
     return read
 
 

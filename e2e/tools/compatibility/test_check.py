@@ -1,6 +1,7 @@
 """Applies breaking and harmless changes to a copy of the checkout, and expects the right verdicts."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -12,11 +13,11 @@ from pathlib import Path
 import names
 import schemas
 import sql
-from check import INTERFACES, ROOT, announced, is_removable
+from check import CHANGELOG, INTERFACES, ROOT, may_break
 
 PROTOS = "dataplane/protocol/proto"
 SOURCES = ["Cargo.toml", PROTOS, "docs/openapi.yaml", "helm/pyramid/crds", "helm/pyramid/values.schema.json", *names.SOURCES.values(),
-           sql.MIGRATIONS]
+           CHANGELOG]
 HARMLESS = None
 REMOVE = object()
 STRING = {"type": "string"}
@@ -110,15 +111,17 @@ NAME_CASES = [
     (names.SOURCES["annotations"], r"\| `pyramid.dev/kafka.*\n", "", HARMLESS),
     (METRICS, r"Type: \w+\. Diagnostic\.", "Type: other. Diagnostic.", HARMLESS),
 ]
-MIGRATION, POSITIONS = f"{sql.MIGRATIONS}/postgresql/migration.sql", f"{sql.MIGRATIONS}/postgresql/positions/api.sql"
+# These cases change the printed SQL, and name its file in a baseline.
+REVISION = r"(own_revision CONSTANT integer :=) \d+;"
 SQL_CASES = [
-    (POSITIONS, "RETURNS boolean", "RETURNS text", "without a revision"),
-    (f"{sql.MIGRATIONS}/postgresql/outbox/tables.sql", "'1 day'", "'2 days'", "without a revision"),
-    (f"{sql.MIGRATIONS}/postgresql/outbox/publish.sql", "RETURNS uuid", "RETURNS int", "without a revision"),
-    (f"{sql.MIGRATIONS}/postgresql/outbox/repair.sql", "RETURNS bigint", "RETURNS bytea", "without a revision"),
-    (MIGRATION, r"(own_revision CONSTANT integer :=) @revision@;", r"\1 0;", "without a revision"),
-    (MIGRATION, r"(own_revision CONSTANT integer :=) @revision@;", r"\1 999; added integer;", HARMLESS),
-    (POSITIONS, "(?m)^ *-- ", "-- Other words.\n\n-- ", HARMLESS),
+    ("postgresql.sql", "RETURNS boolean", "RETURNS text", "without a revision"),
+    ("postgresql.sql", REVISION, r"\1 0;", "without a revision"),
+    ("postgresql.sql", REVISION, r"\1 999; added integer;", HARMLESS),
+    ("postgresql.sql", "(?m)^ +-- ", "-- Other words.\n\n-- ", HARMLESS),
+    ("mysql.sql", " NOT NULL", "", "no revisions"),
+    ("mysql.sql", "^-- ", "-- New. ", HARMLESS),
+    ("sqlite.sql", " NOT NULL", "", "no revisions"),
+    ("sqlite.sql", "^-- ", "-- New. ", HARMLESS),
 ]
 
 
@@ -157,10 +160,13 @@ class Changes(unittest.TestCase):
                     report = "\n".join(changes(baseline, read(self.root)))
                 finally:
                     path.write_text(original, "utf-8")
-                if expected is HARMLESS:
-                    self.assertEqual(report, "")
-                else:
-                    self.assertIn(expected, report)
+                self.assert_report(report, expected)
+
+    def assert_report(self, report, expected):
+        if expected is HARMLESS:
+            self.assertEqual(report, "")
+        else:
+            self.assertIn(expected, report)
 
     def assert_values(self, interface, source, cases):
         edits = ((path, source, lambda it: with_value(it, path, value), expected) for path, value, expected in cases)
@@ -192,24 +198,28 @@ class Changes(unittest.TestCase):
         self.assert_replacements("names.txt", NAME_CASES)
 
     def test_sql(self):
-        self.assert_replacements("postgresql.sql", SQL_CASES)
-        for file in ["mysql.sql", "sqlite.sql"]:
-            source = f"{sql.MIGRATIONS}/{file}"
-            self.assert_replacements(file, [(source, " NOT NULL", "", "no revisions"), (source, "^-- ", "-- New. ", HARMLESS)])
+        for file, old, new, expected in SQL_CASES:
+            with self.subTest(file=file, new=new):
+                read, changes = INTERFACES[file]
+                baseline = read(ROOT)
+                self.assertNotEqual(edited := re.sub(old, new, baseline.decode(), count=1).encode(), baseline)
+                self.assert_report("\n".join(changes(baseline, edited)), expected)
 
     def test_every_baseline_is_checked_and_none_is_replaced(self):
         here = self.root / "e2e/tools/compatibility"
         shutil.copytree(ROOT / "e2e/tools/compatibility", here, ignore=shutil.ignore_patterns("[0-9]*"))
         (self.root / ".tools").symlink_to(ROOT / ".tools")
+        (self.root / "target").symlink_to(sql.program(ROOT).parents[1])
         (here / "harmless.txt").write_text("")
+        (here / "breaks.txt").write_text("")
 
         def run(code, text, *arguments):
-            result = subprocess.run([sys.executable, "-B", here / "check.py", *arguments], capture_output=True, text=True)
+            result = subprocess.run([sys.executable, "-B", here / "check.py", *arguments], capture_output=True, text=True,
+                                    env=os.environ | {"CARGO_TARGET_DIR": "target"})
             self.assertEqual(result.returncode, code, result.stderr)
             self.assertIn(text, result.stdout + result.stderr)
 
         run(1, "no baseline")
-        (here / "deprecated.txt").write_text("alert Old: removed\nHTTP *\n")
         (self.root / "Cargo.toml").write_text('version = "1.0.0"\n')
         run(0, "wrote e2e/tools/compatibility/1.0.0", "--freeze")
         run(1, "1.0.0 exists", "--freeze")
@@ -221,49 +231,24 @@ class Changes(unittest.TestCase):
         shutil.rmtree(here / "0.9.0")
         run(1, "match no change")
 
-        # Two minor versions have deprecated an alert and a part of the HTTP API.
+        # A deliberate break needs its step in the changelog.
         (here / "harmless.txt").write_text("")
+        (self.root / CHANGELOG).write_text("- The alert Old is gone. Silence New instead.\n")
+        (here / "breaks.txt").write_text("alert Old: removed => Silence New instead.\n")
+        run(1, "breaks.txt, because they match no change")
         (here / "1.0.0/names.txt").write_text("alert Old:\n")
-        api = here / "1.0.0/openapi.yaml"
-        api.write_text(with_value(api.read_text(), f"{TYPES} Old", STRING))
-        shutil.copytree(here / "1.0.0", here / "0.9.0")
-        run(1, "since 0.9.0: HTTP schema Old: removed\n\nThese changes break")
+        run(0, "no breaking changes since 1.0.0")
+        for step in ["", " => Do something else."]:
+            (here / "breaks.txt").write_text(f"alert Old: removed{step}\n")
+            run(1, "lacks the steps")
+        change = "SQL for SQLite: changed, but it has no revisions"
+        (here / "breaks.txt").write_text(f"{change} => Silence New instead.\n")
+        (here / "1.0.0/sqlite.sql").write_text("")
+        run(1, f"since 1.0.0: {change}")
 
-
-class Deprecation(unittest.TestCase):
-    def test_removal_needs_two_minor_versions_with_a_warning(self):
-        change = "command pyramid dev: --old removed"
-        # The releases that have the flag, those that deprecate it, the current version, and the verdict.
-        for present, warning, version, is_allowed in [
-            ("0.1.0 0.2.0 0.3.0", "0.2.0 0.3.0", "0.4.0", True),
-            # The version is raised only at the next release.
-            ("0.2.0 0.3.0", "0.2.0 0.3.0", "0.3.0", True),
-            ("0.9.0 0.10.0", "0.9.0 0.10.0", "1.0.0", True),
-            ("0.2.0 0.3.0", "0.2.0 0.3.0", "0.4.1", True),
-            ("0.2.0 0.3.0", "", "0.4.0", False),
-            ("0.2.0 0.3.0", "0.3.0", "0.4.0", False),
-            ("0.2.0 0.2.1", "0.2.0 0.2.1", "0.3.0", False),
-            ("0.2.0", "0.2.0 0.3.0", "0.3.0", False),
-            ("0.1.0 0.2.0 0.3.0", "0.1.0 0.2.0 0.3.0", "0.3.1", False),
-            # The warning was withdrawn.
-            ("0.1.0 0.2.0 0.3.0", "0.1.0 0.2.0", "0.3.1", False),
-            ("0.1.0 0.2.0 0.3.0", "0.1.0 0.2.0", "0.4.0", False),
-            ("0.1.0 0.2.0 0.3.0", "0.1.0 0.3.0", "0.4.0", False),
-        ]:
-            with self.subTest(present=present, warning=warning, version=version):
-                changes = dict.fromkeys([change, "command pyramid dev: --other removed"], present.split())
-                deprecations = dict.fromkeys(present.split(), set()) | dict.fromkeys(warning.split(), {"command *: --old removed"})
-                self.assertEqual(announced(changes, deprecations, version), {change} if is_allowed else set())
-
-    def test_old_pattern_does_not_cover_a_later_name(self):
-        changes = {"alert A: removed": ["0.1.0", "0.2.0"], "alert B: removed": ["0.3.0"]}
-        deprecations = {"0.1.0": {"alert *"}, "0.2.0": {"alert *"}, "0.3.0": set()}
-        self.assertEqual(announced(changes, deprecations, "0.4.0"), {"alert A: removed"})
-
-    def test_only_internal_calls_can_leave_the_protos(self):
-        files = ["v1/admin", "v1/raft", "v1/local", "v1/types", "stored/v1/stored"]
-        removable = [it for it in files if is_removable("protos.binpb", f"pyramid/{it}.proto: deleted")]
-        self.assertEqual(removable, ["v1/admin", "v1/raft"])
+    def test_no_stored_format_may_break(self):
+        files = ["v1/admin", "v1/local", "stored/v1/stored"]
+        self.assertEqual([it for it in files if may_break("protos.binpb", f"pyramid/{it}.proto: deleted")], ["v1/admin", "v1/local"])
 
 
 if __name__ == "__main__":

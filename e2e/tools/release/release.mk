@@ -18,7 +18,7 @@ release: release-check tools $(SYFT)/installed ## build the images for ARCHS and
 	$(MAKE) release-files
 	$(MAKE) release-push
 
-freeze: tools $(PYTHON) ## record this version's interfaces, which `make lint` then protects from breaking changes
+freeze: build tools $(PYTHON) ## record this version's interfaces, which `make lint` then protects from breaking changes
 	$(PYTHON)/bin/python -B e2e/tools/compatibility/check.py --freeze
 
 release-check: ## check REGISTRY, and that TAG is the version of Cargo.toml and the chart, or a candidate for it
