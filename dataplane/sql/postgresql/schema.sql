@@ -35,7 +35,7 @@ BEGIN
         ) THEN
             RAISE object_not_in_prerequisite_state USING MESSAGE =
                 'Pyramid''s schema @schema@ was renamed to ' || quote_ident(twin)
-                || '. Run SET search_path = ' || quote_ident(twin) || ', and apply `pyramid sql postgresql` again';
+                || '; apply `pyramid sql postgresql` again, but first run SET search_path = ' || quote_ident(twin);
         END IF;
     END LOOP;
 END $$;

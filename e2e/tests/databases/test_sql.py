@@ -307,7 +307,8 @@ class PostgreSQLForm(Form, TestCase):
         for number, isolation in enumerate(["read committed", "repeatable read", "serializable"]):
             db = self.server.create_database(f"other{number}")
             db.query(f"ALTER DATABASE {db.name} SET default_transaction_isolation = '{isolation}'")
-            for _ in ["create", "replace"]:
+            for damage in ["SELECT", "DROP FUNCTION pyramid_test_ticket"]:
+                db.query(damage)
                 with db.connect(autocommit=False) as first:
                     first.execute(self.pyramid("sql", "postgresql"))
                     second = self.threads.submit(db.migrate)

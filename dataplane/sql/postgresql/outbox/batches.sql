@@ -265,8 +265,10 @@ DECLARE
     batch_number CONSTANT bigint := @schema@.pyramid_outbox_number(stream_name, batch_name);
 BEGIN
     -- If the pusher's node is lost during the result, this session would otherwise keep its snapshot,
-    -- and so hold back VACUUM.
-    PERFORM set_config('tcp_user_timeout', '10s', true);
+    -- and so hold back VACUUM. macOS lacks the option, and would log each attempt to set it.
+    IF strpos(version(), 'darwin') = 0 THEN
+        PERFORM set_config('tcp_user_timeout', '10s', true);
+    END IF;
     RETURN QUERY
     SELECT outbox.mark::text, CASE WHEN isfinite(outbox.created_at) THEN (date_part('epoch', outbox.created_at) * 1000)::bigint ELSE 0 END,
            outbox.key, outbox.value,

@@ -76,7 +76,7 @@ BEGIN
     IF TG_RELID IS DISTINCT FROM to_regclass('@schema@.pyramid_outbox') THEN
         RAISE object_not_in_prerequisite_state USING MESSAGE =
             'Pyramid''s schema @schema@ was renamed to ' || quote_ident(TG_TABLE_SCHEMA)
-            || '. Run SET search_path = ' || quote_ident(TG_TABLE_SCHEMA) || ', and apply `pyramid sql postgresql` again';
+            || '; apply `pyramid sql postgresql` again, but first run SET search_path = ' || quote_ident(TG_TABLE_SCHEMA);
     END IF;
 
     DELETE FROM @schema@.pyramid_outbox_queue WHERE mark = OLD.mark RETURNING id INTO queued_id;
