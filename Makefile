@@ -206,8 +206,9 @@ demo-ha: demo-programs ## send orders through three replicas while leaders are k
 test-slow: ## run the Writer's slow tests, which `make check` leaves out
 	@$(CRATE_TEST) --test it -- $(SLOW_TESTS)
 
+# SIM_PRIORITY is a command such as `nice`, with which the gate runs this beside other tests.
 test-sim: ## run the simulation of `make test`, with a quarter of its ordinary seeds
-	SEEDS=10 $(TEST) --test sim
+	SEEDS=10 $(SIM_PRIORITY) $(TEST) --test sim
 
 test-smoke: build-with-demo examples api-tools ## check the reference pages, and run the tests with real processes in e2e/tests/smoke.txt
 	$(REFERENCE) --check
