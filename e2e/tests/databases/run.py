@@ -16,8 +16,10 @@ import tempfile
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 from fixtures import postgresql_template, program, require_programs, run
 
@@ -125,6 +127,18 @@ def make_reachable(directory):
         cover.rmdir()
 
 
+@contextmanager
+def postgresql_in_path(directory):
+    """Puts only PostgreSQL's programs first in PATH, because conda-forge installs others beside them, such as openssl."""
+    make_reachable(directory)
+    with tempfile.TemporaryDirectory() as links, mock.patch.dict(os.environ, PATH=f"{links}:{os.environ['PATH']}"):
+        os.chmod(links, 0o755)
+        for path in directory.iterdir():
+            if re.fullmatch("postgres|initdb|psql|pgbench|pg_.*|(create|drop)(db|user)", path.name):
+                Path(links, path.name).symlink_to(path)
+        yield
+
+
 def postgresql_directories():
     directories = [Path(it).resolve() for it in os.environ.get("PG_BIN", "").split(":") if it]
     for directory in directories:
@@ -147,14 +161,11 @@ def main():
         print("FAILED", error, flush=True)
     outcomes = ["FAILED"] * len(loader.errors)
     names = select_tests(names, arguments.words, arguments.skip_slow)
-    path = os.environ["PATH"]
     for directory in postgresql_directories():
-        make_reachable(directory)
-        os.environ["PATH"] = f"{directory}:{path}"
-        if not arguments.words and not arguments.skip_slow:
-            require_programs()  # A selected test names what it lacks.
-        print(f"running {len(names)} tests with {run('postgres', '--version')}", end="", flush=True)
-        with postgresql_template():
+        with postgresql_in_path(directory), postgresql_template():
+            if not arguments.words and not arguments.skip_slow:
+                require_programs()  # A selected test names what it lacks.
+            print(f"running {len(names)} tests with {run('postgres', '--version')}", end="", flush=True)
             results = run_tests(names)
         outcomes += [result.outcome for result in results]
         names = sorted(result.name for result in results if result.uses_postgresql)
