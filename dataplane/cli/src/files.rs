@@ -188,7 +188,9 @@ mod tests {
         for argument in arguments(&root) {
             let names = argument.get_value_names().unwrap_or_default();
             let is_path = |name: &str| ["DIR", "PATH"].contains(&name) || name.ends_with("FILE");
-            if !names.iter().any(|it| is_path(it)) || argument.get_id() == "cache_home" {
+            let has_path =
+                argument.get_action().takes_values() && names.iter().any(|it| is_path(it));
+            if !has_path || argument.get_id() == "cache_home" {
                 continue;
             }
             let path = Arg::new("path").value_parser(argument.get_value_parser().clone());

@@ -233,6 +233,18 @@ fn key_files_are_decoded() {
 }
 
 #[test]
+fn kubeconfigs_are_decoded() {
+    let dev = DevProcess::start();
+    for _ in each_encoding(&dev, "current-context: zoë\nkind: Config\n") {
+        for file in ["input", "/dev/stdin"] {
+            let list = format!("pyramid stream ls --kubeconfig {file}");
+            let script = format!("unset PYRAMID_DATA_DIR; cat input | {list}");
+            assert_refused(&dev, &script, 1, "context: zoë; pass --context");
+        }
+    }
+}
+
+#[test]
 fn manifests_are_decoded() {
     let directory = tempfile::tempdir().unwrap();
     for number in 0..encodings("").len() {

@@ -261,7 +261,7 @@ fn check_lone_record(records: &[String]) -> anyhow::Result<()> {
     let value = shell_quote(value);
     bail!(UsageError(format!(
         "nothing was appended, because {value} could be a value or the input; pass `--file {value}` \
-         to append the lines of {what}, or end the command with `-- {value}` to append this value"
+         to append the lines of {what}, or move the value to the end, as `-- {value}`"
     )))
 }
 
