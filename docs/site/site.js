@@ -6,8 +6,6 @@
     [/#next(-steps)?$/, 0.05],
     [/^guides\//, 1],
     [/^(start|concepts)\//, 0.8],
-    [/^(decisions\/|internals\/testing)/, 0.1],
-    [/^internals\//, 0.3],
     [/^/, 0.5],
   ];
   const search = elasticlunr.Index.prototype.search;
