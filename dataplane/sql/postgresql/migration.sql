@@ -70,11 +70,15 @@ BEGIN
 
 -- include: outbox/triggers.sql
 
+-- include: outbox/meter.sql
+
 -- include: outbox/identity.sql
 
 -- include: outbox/chain.sql
 
 -- include: outbox/batches.sql
+
+-- include: outbox/wait.sql
 
 -- include: outbox/catch_up.sql
 

@@ -290,7 +290,7 @@ class PooledTest(OutboxTest):
         return [json.loads(it)["value"] for it in self.pyramid("stream", "read", "orders", f"--from={offset}", "--output=json").splitlines()]
 
     def rows(self):
-        return [value.decode() for (value,) in self.db.query("SELECT value FROM pyramid_outbox ORDER BY id")]
+        return [value.decode() for (value,) in self.db.query("SELECT value FROM pyramid_outbox ORDER BY created_at")]
 
     def archive_batches(self):
         """Archives the log, and waits until a running pusher has noted that."""

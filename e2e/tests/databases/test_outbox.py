@@ -54,7 +54,7 @@ class Rows(PooledTest):
             ({"value": ""}, b"", b"", {}),
             ({"key": None, "value": b"", "headers": None}, b"", b"", {}),
             ({"key": "東京", "value": text}, "東京".encode(), text.encode(), {}),
-            ({"key": "\\x41", "value": "\\x41"}, b"\\x41", b"\\x41", {}),
+            ({"key": b"\\x41", "value": "\\x41\\x42"}, b"\\x41", b"\\x41\\x42", {}),
             ({"key": b"\0\xc8\\", "value": bytes(range(256))}, b"\0\xc8\\", bytes(range(256)), {}),
             ({"key": 4711, "value": Json({"b": 1, "a": None})}, b"4711", b'{"b": 1, "a": null}', {}),
             ({"key": uuid.UUID(int=1), "value": Jsonb({"b": 1, "a": "é"})}, str(uuid.UUID(int=1)).encode(), '{"a": "é", "b": 1}'.encode(), {}),

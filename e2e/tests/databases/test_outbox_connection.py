@@ -209,8 +209,8 @@ class Logins(ConnectionTest):
         pusher = self.start_pusher(url=f"postgresql://limited@{HOST}:{self.server.port}/billing?sslmode=disable")
         self.assertIn("permission denied", pusher.wait_error("DATABASE"))
 
-        [grants] = [it for it in code_blocks("docs/guides/outbox.md", "Install it") if it.startswith("GRANT")]
-        db.run_script(f'SET search_path = "My Events";\n{grants.replace("TO app", "TO limited")}')
+        [grants] = [it for it in code_blocks("docs/guides/outbox.md", "Install it") if "pyramid_grant" in it]
+        db.run_script(f'SET search_path = "My Events";\n{grants.replace("app", "limited")}')
         self.wait_for_records(1)
         pusher.wait_idle()
         # The same grants cover publishing, also the first row after a reset.
@@ -346,5 +346,6 @@ class Servers(ConnectionTest):
             CREATE FUNCTION pyramid_outbox_records({arguments}) RETURNS {result} LANGUAGE sql
             AS 'SELECT pg_sleep(11); SELECT * FROM fast_records($1, $2, $3)'""")
         pusher = self.start_with_secret(self.uri("?sslmode=disable"))
-        self.assert_sends()
+        self.publish("x" * 100_000)  # Only a large batch needs this function.
+        self.wait_for_records(1)
         self.assertIn("has not responded within 10 s", pusher.events(CANNOT_SEND)[0]["error"])

@@ -1,5 +1,6 @@
 """What the outbox costs its database, in buffers, calls and WAL bytes."""
 
+import itertools
 import json
 import re
 import time
@@ -9,11 +10,12 @@ import httpx
 from fixtures import PostgreSQLDatabase
 from outbox import DatabaseTest, OutboxTest, from_guide
 
-FILL = "INSERT INTO pyramid_outbox (stream, key, value) SELECT %s, 'ann', convert_to(repeat('x', 200), 'UTF8') FROM generate_series(1, %s)"
+FILL = "SELECT count(pyramid_publish(%s, 'ann', repeat('x', 200))) FROM generate_series(1, %s)"
 LAST_BATCH = "coalesce((SELECT name FROM pyramid_outbox_last_batch('orders')), '')"
 NEXT_BATCH = f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), 'a/7', 0, {LAST_BATCH})"
 CALLS = {
-    "next_batch": NEXT_BATCH,
+    "next_batches": f"""pyramid_outbox_next_batches(
+        '{{orders}}', ARRAY[(SELECT database_id::text FROM pyramid_outbox_settings)], '{{a/7}}', '{{0}}', ARRAY[{LAST_BATCH}], '{{t}}', 0, 1)""",
     "records": f"pyramid_outbox_records('orders', {LAST_BATCH}, 1000000)",
     "poll": f"pyramid_outbox_poll('{{orders}}', ARRAY[{LAST_BATCH}], true)",
     "expire": f"pyramid_outbox_expire('orders', {LAST_BATCH})",
@@ -37,9 +39,12 @@ class Functions(DatabaseTest):
         """Returns the buffers that each call reads to send one row."""
         for _ in range(4):
             self.connection.execute(FILL, ["orders", 1])
-            plans = {name: self.connection.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) SELECT * FROM {call}").fetchone()[0][0]["Plan"]
-                     for name, call in CALLS.items()}
-        return {name: plan["Shared Hit Blocks"] + plan["Shared Read Blocks"] for name, plan in plans.items()}
+            counts = {name: self.pages(call) for name, call in CALLS.items()}
+        return counts
+
+    def pages(self, call, parameters=None):
+        plan = self.connection.execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) SELECT * FROM {call}", parameters).fetchone()[0][0]["Plan"]
+        return plan["Shared Hit Blocks"] + plan["Shared Read Blocks"]
 
     def assert_as_cheap_as(self, usual):
         for name, count in self.buffers().items():
@@ -65,6 +70,29 @@ class Functions(DatabaseTest):
         self.assert_as_cheap_as(usual | {"poll": usual["poll"] + 10_000 // 20})
         self.connection.execute("ANALYZE")
         self.assert_as_cheap_as(usual | {"poll": usual["poll"] + 10_000 // 20})
+
+    def test_no_call_of_a_catch_up_grows_with_the_lost_batches(self):
+        """The database was restored from a backup in which all rows were waiting."""
+        def pages_after(group_count):
+            for _ in range(group_count):
+                group = [{"name": f"{it + 1}:", "base": f"{it}:" if it else start, "marks": [marks[it]], "first_offset": it}
+                         for it in itertools.islice(numbers, 250)]
+                stored = self.pages(store, [json.dumps(group)])
+            unknown_cursor = self.pages("pyramid_outbox_poll('{orders}', '{999999:}', true)")
+            with self.connection.transaction(force_rollback=True):
+                return {"store": stored, "poll": unknown_cursor, "expire": self.pages(CALLS["expire"])}
+
+        self.connection.execute(FILL, ["orders", 20_000])
+        marks = [it for (it,) in self.db.query("SELECT mark::text FROM pyramid_outbox_queue ORDER BY id")]
+        self.connection.execute(f"SELECT {NEXT_BATCH.replace(LAST_BATCH, repr('999999:'))}")
+        start = self.db.value(f"SELECT {LAST_BATCH}")
+        store = "pyramid_outbox_store_batches('orders', (SELECT database_id FROM pyramid_outbox_settings), 'a/7', 0, '999999:', %s)"
+        numbers = itertools.count()
+        reader = self.enterContext(self.db.connect())
+        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT 1")
+        usual = pages_after(8)
+        for name, count in pages_after(72).items():
+            self.assertLess(count, 1.5 * usual[name], f"{name}, with {usual}")
 
     def test_batch_of_large_rows_does_not_measure_the_whole_backlog(self):
         self.connection.execute("SELECT pyramid_publish('orders', value => repeat('x', 100000), headers => '{\"a\":\"b\"}') FROM generate_series(1, 1000)")
@@ -117,13 +145,13 @@ class Pods(OutboxTest):
         self.start_sender()
         first = len(self.calls("poll"))
         self.until("the earlier Pods have seen the claim", lambda: all(self.calls("poll")[first:].count(it) > 1 for it in standbys))
-        start, first, first_round = time.monotonic(), len(self.calls("poll")), len(self.calls("next_batch"))
+        start, first, first_round = time.monotonic(), len(self.calls("poll")), len(self.calls("next_batches"))
         for number in range(20):
             self.publish(str(number))
             self.wait_for_records(number + 1)
         polls, seconds = self.calls("poll")[first:], time.monotonic() - start
         # A slow machine can only lower the rate of polls. But if it stalls the sender, a standby rightly takes over.
-        idle = standbys - set(self.calls("next_batch")[first_round:])
+        idle = standbys - set(self.calls("next_batches")[first_round:])
         self.assertGreaterEqual(len(idle), 1)
         for standby in idle:
             self.assertLessEqual(polls.count(standby), seconds / 2 + 1)
@@ -136,7 +164,7 @@ class Pods(OutboxTest):
         self.publish("tea")
         polls = self.calls("poll").count(standby)
         self.wait_for_records(1)
-        log = (self.directory / "log").read_text().split("pyramid_outbox_next_batch(E")[0]
+        log = (self.directory / "log").read_text().split("pyramid_outbox_next_batches(ARRAY")[0]
         self.assertLessEqual(len(re.findall(rf"(?m)^{standby} LOG:  statement: SET .*pyramid_outbox_poll", log)) - polls, 3)
         self.until("the standby is the sender", lambda: self.sender() != dead)
 
@@ -151,7 +179,17 @@ class Pods(OutboxTest):
             return re.search(r"(?m)^pyramid_pusher_outbox_throttled 1", self.api.get(f"http://{pusher.ops}/metrics").text)
 
         pusher = self.start_sender()
-        self.db.query("""CREATE OR REPLACE FUNCTION pyramid_outbox_check_indexes() RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(0.05)'""")
+        # Each call uses 20,000 pages, and takes at least 50 ms.
+        self.db.query("""
+            ALTER FUNCTION pyramid_outbox_check RENAME TO cheap_check;
+            CREATE FUNCTION pyramid_outbox_check() RETURNS pyramid_outbox_settings LANGUAGE plpgsql AS $$
+            DECLARE settings public.pyramid_outbox_settings := public.cheap_check();
+            BEGIN
+                PERFORM pg_sleep(0.05), sum((SELECT count(*) FROM public.pyramid_outbox_queue WHERE stream = 'other' AND id > -n))
+                FROM generate_series(1, 20000) AS n;
+                RETURN settings;
+            END $$""")
+        self.publish("waiting", stream="other")
         pusher.wait_logged("the outbox polls less often, because its queries are expensive")
         self.assertTrue(is_throttled())
         start, first = time.monotonic(), len(self.calls(r"\w+"))

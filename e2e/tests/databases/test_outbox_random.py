@@ -155,10 +155,8 @@ class Simulation:
         while self.happens(0.08):
             self.step()
         self.held_calls -= 1
-        if b"pyramid_outbox_records" in request:
-            self.in_flight[client] = {it.decode() for it in re.findall(rb"\0\0\0\x05([abc]\d{4})", response)}
-        elif b"pyramid_outbox_next_batch" in request:
-            self.in_flight.pop(client, None)
+        if b"pyramid_outbox_next_batch" in request:
+            self.in_flight[client] = {bytes.fromhex(it.decode()).decode() for it in re.findall(rb" (6[123](?:3\d){4})(?![0-9a-f])", response)}
         # The pusher may have given up the connection.
         with suppress(OSError):
             if self.happens(0.05):

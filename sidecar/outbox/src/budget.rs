@@ -1,7 +1,7 @@
 //! [`TimeBudget`]: limits the time that one pusher's calls take in the database. This module performs
 //! no I/O.
 //!
-//! Each call adds its time to a debt, minus an allowance for the batches, rows and bytes that the
+//! Each call adds its [`Cost`] to a debt, minus an allowance for the batches, rows and bytes that the
 //! call has handled. The debt shrinks by a fixed share of the passing time, and the pusher waits
 //! while the debt is too high.
 
@@ -21,7 +21,7 @@ const STANDBY_DIVISOR: u32 = 500;
 const DEBT_MAX: Duration = Duration::from_millis(100);
 
 /// The time that a call may take for its useful work without adding to the debt. A batch gets its
-/// allowance twice, because sending it takes two calls. Its rows get a third when they expire.
+/// allowance twice: for forming it, and for its records. Its rows get a third when they expire.
 const BATCH_ALLOWANCE: Duration = Duration::from_millis(1);
 const ROW_ALLOWANCE: Duration = Duration::from_micros(50);
 const KIB_ALLOWANCE: Duration = Duration::from_micros(10);
@@ -33,12 +33,42 @@ const GROWTH_FACTOR_MAX: u32 = 4;
 const PEAK_LIFETIME: Duration = Duration::from_secs(60);
 const USUAL_CALL_TIME: Duration = Duration::from_millis(2);
 
+/// The most CPU time that a call can plausibly need, and what each page that it uses can add.
+const CALL_COST_MAX: Duration = Duration::from_millis(2);
+const PAGE_COST_MAX: Duration = Duration::from_micros(10);
+
+/// The load that a call has put on the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Cost(Duration);
+
+impl Cost {
+    /// Returns the cost of a call that has taken `time` in the database. Waiting for a lock or a disk
+    /// takes time but no pages, while a scan over deleted rows takes both. So the pages limit the
+    /// cost, unless they are unknown.
+    pub(crate) fn new(time: Duration, pages: Option<u32>) -> Self {
+        let limit = pages.map(|it| CALL_COST_MAX + PAGE_COST_MAX * it);
+        Self(limit.map_or(time, |it| it.min(time)))
+    }
+}
+
 /// The useful work of a call.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Work {
     pub(crate) batches: usize,
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
+}
+
+impl std::ops::Add for Work {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            batches: self.batches + other.batches,
+            rows: self.rows + other.rows,
+            bytes: self.bytes + other.bytes,
+        }
+    }
 }
 
 impl Work {
@@ -77,11 +107,11 @@ impl TimeBudget {
         self.role = role;
     }
 
-    /// Counts a call that has taken `time` in the database.
-    pub(crate) fn charge(&mut self, kind: &'static str, time: Duration, work: Work, now: Instant) {
+    /// Counts a call.
+    pub(crate) fn charge(&mut self, kind: &'static str, cost: Cost, work: Work, now: Instant) {
         self.repay(now);
         let (peak, set_at) = self.peaks.entry(kind).or_insert((USUAL_CALL_TIME, now));
-        let excess = time.saturating_sub(work.allowance());
+        let excess = cost.0.saturating_sub(work.allowance());
         let counted = excess.min(*peak * GROWTH_FACTOR_MAX);
         if counted >= *peak || now - *set_at >= PEAK_LIFETIME {
             *peak = counted.max(*peak / 2).max(USUAL_CALL_TIME);
@@ -124,7 +154,7 @@ mod tests {
         budget.set_role(role, now);
         for _ in 0..10_000 {
             now += budget.delay(now) + time;
-            budget.charge("call", time, work, now);
+            budget.charge("call", Cost::new(time, None), work, now);
         }
         (time * 10_000).div_duration_f64(now - start)
     }
@@ -158,10 +188,17 @@ mod tests {
             .concat()
             .repeat(12)
         {
-            budget.charge("call", time, Work::default(), now);
+            budget.charge("call", Cost::new(time, None), Work::default(), now);
         }
         // The first two count as 8 and 32 ms.
         assert_eq!(budget.delay(now), (1040 * MS - DEBT_MAX) * SENDER_DIVISOR);
+    }
+
+    #[test]
+    fn waiting_is_free_but_scanning_is_not() {
+        assert_eq!(Cost::new(350 * MS, Some(100)), Cost(3 * MS));
+        assert_eq!(Cost::new(350 * MS, Some(100_000)), Cost(350 * MS));
+        assert_eq!(Cost::new(350 * MS, None), Cost(350 * MS));
     }
 
     #[test]
@@ -169,7 +206,7 @@ mod tests {
         let now = Instant::now();
         let mut budget = TimeBudget::new(now);
         for time in [MS, 9000 * MS, MS] {
-            budget.charge("call", time, Work::default(), now);
+            budget.charge("call", Cost::new(time, None), Work::default(), now);
         }
         assert_eq!(budget.delay(now), Duration::ZERO);
     }

@@ -125,6 +125,11 @@ impl Connection {
         Ok(self.login)
     }
 
+    /// Returns whether the connection is still usable after the last call.
+    pub(crate) fn is_open(&self) -> bool {
+        self.session.is_some()
+    }
+
     /// Returns the schemas that the URL of the open connection names, in order and without quotes.
     pub(crate) fn named_schemas(&self) -> &[String] {
         let session = self.session.as_ref();

@@ -2,46 +2,49 @@
 //!
 //! Each call is one round trip and one transaction, and leaves no state in a pooler's session. A
 //! call that takes a lock is also a single message. A pusher whose node goes silent therefore
-//! cannot leave the server waiting for the rest of a call while the lock is held.
+//! cannot leave the server waiting for the rest of a call while the lock is held. The frequent calls
+//! of the senders are made in [groups](group), so that streams do not wait for each other.
 //!
 //! Each argument has the exact type of its parameter, so another role cannot create an overload
 //! that matches a call better.
 
+mod errors;
+mod group;
+mod quote;
+mod reply;
+mod requests;
 mod schema;
+mod session;
 mod statement;
 
-use std::str::FromStr;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
-use pyramid_protocol::pb::v1::{Header, Record};
-use pyramid_runtime::text::error_chain;
-use pyramid_sql::REVISION;
-use pyramid_telemetry::terminal::shell_quote;
+use futures::FutureExt as _;
+use futures::future::join3;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::SimpleQueryRow;
-use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
+use tokio_util::sync::CancellationToken;
 
+use self::errors::unexpected;
+use self::group::{Answers, Group, Queue, Request};
+use self::quote::{array, literal, nullable};
+pub(crate) use self::reply::PolledStream;
+use self::reply::{Reply, flag, optional, parse_poll, parse_row, read_meter, required};
+pub(crate) use self::requests::Found;
+use self::requests::{Expire, NextBatch, batch_work};
+use self::session::{Session, is_lock_timeout};
 use crate::batch::{PendingBatch, Row, SentBatch};
-use crate::budget::{TimeBudget, Work};
-use crate::connection::{self, Connection, LoginId, RENEWAL_INTERVAL};
-use crate::duty::{Role, TableState};
-use crate::problem::{NOT_INSTALLED, Problem};
+use crate::budget::{Cost, TimeBudget, Work};
+use crate::connection::{Connection, RENEWAL_INTERVAL};
+use crate::duty::Role;
+use crate::problem::Problem;
 use crate::round::Successor;
-use crate::status::Backlog;
 
-/// The time after which the schema is looked up again, because a migration may have added an outbox.
-const SCHEMA_TTL: Duration = Duration::from_secs(20);
-
-/// The statement at the start of each message.
-const PREAMBLE: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;";
-
-/// A column with the seconds since the server has received the message. Unlike a time from the
-/// pusher's clock, it leaves out the network and the wait for the commit, which do not load the
-/// database.
-const ELAPSED: &str = "(SELECT pg_catalog.date_part('epoch'::pg_catalog.text, \
-    pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) pg_catalog.statement_timestamp())) AS elapsed";
+/// For this long after a batch, the senders wait for rows inside the database. Then they follow polls,
+/// which cost the database less, and leave a pooler's connection free.
+const ACTIVE_TIME: Duration = Duration::from_secs(60);
 
 /// Returns a row while a session waits to drop this database, or to use it as a template.
 const FIND_DROP: &str = "\
@@ -49,27 +52,12 @@ const FIND_DROP: &str = "\
     SELECT FROM pg_locks JOIN pg_database d ON classid = d.tableoid AND objid = d.oid \
     WHERE datname = current_database() AND mode IN ('AccessExclusiveLock', 'ShareLock')";
 
-const INSTALL: &str =
-    "apply the output of `pyramid sql postgresql`, unless a dump is still being loaded";
-
-const DESTINATION_CHANGED: &str = "DESTINATION_CHANGED";
-const SECOND_DATABASE: &str = "SECOND_DATABASE";
-/// The SQLSTATE of `pyramid_outbox_refuse_identity`.
-const IDENTITY_MISSING_CODE: &str = "PY001";
-
 pub(crate) struct Database {
     session: tokio::sync::Mutex<Session>,
     budget: parking_lot::Mutex<TimeBudget>,
-}
-
-struct Session {
-    connection: Connection,
-    /// The quoted name of the schema that the last successful lookup has chosen.
-    schema: String,
-    /// The login and the time of that lookup, unless a call has failed since.
-    lookup: Option<(LoginId, Instant)>,
-    /// The outboxes in other schemas, which the same lookup has found.
-    others: Vec<schema::Candidate>,
+    batch_requests: Queue<NextBatch>,
+    expiry_requests: Queue<Expire>,
+    last_batch_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 /// One stream's chain of batches, and the stream to which the batches are sent.
@@ -92,17 +80,6 @@ pub(crate) struct Poll {
     pub(crate) streams: Vec<PolledStream>,
 }
 
-/// One row of a poll's result.
-#[derive(Debug)]
-pub(crate) struct PolledStream {
-    pub(crate) stream: String,
-    /// The pusher that the database names for the stream.
-    pub(crate) sender: Option<String>,
-    pub(crate) table: TableState,
-    pub(crate) backlog: Option<Backlog>,
-    pub(crate) warning: Option<Problem>,
-}
-
 /// The result of storing batches.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoreOutcome {
@@ -112,31 +89,14 @@ pub(crate) struct StoreOutcome {
     pub(crate) lost_count: u64,
 }
 
-/// The rows that a call has returned.
-struct Reply {
-    rows: Vec<SimpleQueryRow>,
-    schema: String,
-    /// The time that the call has taken in the database.
-    time: Duration,
-}
-
-impl Reply {
-    fn first(&self) -> Result<&SimpleQueryRow, Problem> {
-        self.rows.first().ok_or_else(|| unexpected("elapsed"))
-    }
-}
-
 impl Database {
     pub(crate) fn new(connection: Connection) -> Self {
-        let session = Session {
-            connection,
-            schema: String::new(),
-            lookup: None,
-            others: Vec::new(),
-        };
         Self {
-            session: session.into(),
+            session: Session::new(connection).into(),
             budget: TimeBudget::new(Instant::now()).into(),
+            batch_requests: Queue::default(),
+            expiry_requests: Queue::default(),
+            last_batch_at: None.into(),
         }
     }
 
@@ -149,9 +109,32 @@ impl Database {
         self.budget.lock().delay(Instant::now())
     }
 
+    /// Returns whether any stream has had a batch lately.
+    pub(crate) fn is_active(&self) -> bool {
+        self.quiet_time() < ACTIVE_TIME
+    }
+
+    fn quiet_time(&self) -> Duration {
+        let last_batch_at = *self.last_batch_at.lock();
+        last_batch_at.map_or(ACTIVE_TIME, |it| it.elapsed())
+    }
+
+    /// Makes the senders' calls, and keeps the connection current. Never returns. After `stop`, no
+    /// call waits for rows.
+    pub(crate) async fn run(&self, stop: &CancellationToken) {
+        let batches = self.serve(&self.batch_requests, stop);
+        let expiry = self.serve(&self.expiry_requests, stop);
+        join3(
+            batches.boxed(),
+            expiry.boxed(),
+            self.renew_connection().boxed(),
+        )
+        .await;
+    }
+
     /// Logs in again periodically, and so follows the URL to another server. That does not depend on
-    /// calls, which a throttled pusher makes rarely. Never returns.
-    pub(crate) async fn renew_connection(&self) {
+    /// calls, which a throttled pusher makes rarely.
+    async fn renew_connection(&self) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
             let login = self.session.lock().await.connection.start_renewal();
@@ -176,7 +159,7 @@ impl Database {
         let arguments = format!("{names}, {cursors}, {with_backlog}");
         let reply = self.call("poll", &arguments).await?;
         let kind = if with_backlog { "backlog" } else { "poll" };
-        self.charge(kind, reply.time, Work::default());
+        self.charge(kind, reply.cost, Work::default());
         let first = reply.first()?;
         let streams = reply.rows.iter().map(|it| parse_poll(it, &reply.schema));
         Ok(Poll {
@@ -195,20 +178,22 @@ impl Database {
             let schema = other.schema();
             let mut streams = None;
             if other.is_own() && place < schema::OTHERS_MAX {
-                // The join yields a row with the time even if no stream has anything to report.
-                let statement = format!(
-                    "SELECT *, {ELAPSED} FROM (SELECT) AS one LEFT JOIN {schema}.pyramid_outbox_poll(\
+                // The join yields a row with the meter even if no stream has anything to report.
+                let source = format!(
+                    "(SELECT) AS one LEFT JOIN {schema}.pyramid_outbox_poll(\
                      '{{}}'::pg_catalog.text[], '{{}}'::pg_catalog.text[], true) ON true"
                 );
-                let rows = session.query(&statement).await.unwrap_or_default();
-                let seconds = rows.last().and_then(|it| required(it, "elapsed").ok());
-                self.charge("other_outbox", duration(seconds), Work::default());
-                let has_stream = |it: &&SimpleQueryRow| matches!(it.try_get("stream"), Ok(Some(_)));
-                let parsed = rows
-                    .iter()
-                    .filter(has_stream)
-                    .map(|it| parse_poll(it, schema));
-                streams = seconds.and(parsed.collect::<Result<_, _>>().ok());
+                let rows = session.query(&metered(schema, &source)).await;
+                let reply = rows
+                    .ok()
+                    .and_then(|it| Reply::new(it, schema.to_owned()).ok());
+                streams = reply.and_then(|reply| {
+                    self.charge("other_outbox", reply.cost, Work::default());
+                    let has_stream =
+                        |it: &&SimpleQueryRow| matches!(it.try_get("stream"), Ok(Some(_)));
+                    let rows = reply.rows.iter().filter(has_stream);
+                    rows.map(|it| parse_poll(it, schema).ok()).collect()
+                });
             }
             found.push((schema.to_owned(), streams));
         }
@@ -226,7 +211,7 @@ impl Database {
         let names = array(streams.iter().copied().map(Some));
         let arguments = format!("{names}, {}, {}", nullable(new), nullable(old));
         let reply = self.call("claim", &arguments).await?;
-        self.charge("claim", reply.time, Work::default());
+        self.charge("claim", reply.cost, Work::default());
         Ok(())
     }
 
@@ -243,24 +228,28 @@ impl Database {
         Ok(found)
     }
 
-    /// Returns what follows `cursor`, and forms a batch if rows are waiting.
+    /// Returns what follows `cursor`, and forms a batch if rows are waiting. With `wait`, the call
+    /// first waits for a row, and returns `None` if none has come in about that time.
     ///
     /// This is the only source of batches to send. The call always writes, also if the batch exists
     /// already. So once it has succeeded, the batch and its rows are as durable as its own commit.
     pub(crate) async fn find_successor(
         &self,
         chain: Chain<'_>,
-        cursor: &str,
-    ) -> Result<Successor, Problem> {
-        let arguments = format!("{}, {}", chain.arguments(), literal(cursor));
-        let reply = self.call("next_batch", &arguments).await?;
-        let successor = parse_successor(reply.first()?, &reply.schema, chain);
-        let work = match &successor {
-            Ok(Successor::Batch(batch)) => batch_work(batch),
-            Ok(_) | Err(_) => Work::default(),
+        cursor: String,
+        wait: Option<Duration>,
+    ) -> Result<Option<Found>, Problem> {
+        let request = NextBatch {
+            database_id: chain.database_id.to_owned(),
+            target: chain.target.to_owned(),
+            epoch: chain.epoch.to_string(),
+            cursor,
         };
-        self.charge("next_batch", reply.time, work);
-        successor
+        let found = self.batch_requests.ask(chain.stream, request, wait).await?;
+        if let Some(Successor::Batch(_)) = found.as_ref().map(|it| &it.successor) {
+            *self.last_batch_at.lock() = Some(Instant::now());
+        }
+        Ok(found)
     }
 
     /// Returns the rows of a batch, or no rows if the batch has been replaced or has grown.
@@ -271,7 +260,10 @@ impl Database {
     ) -> Result<Vec<Row>, Problem> {
         let mut session = self.session.lock().await;
         let schema = session.schema().await?;
-        let sql = format!("SELECT *, {ELAPSED} FROM {schema}.pyramid_outbox_records($1, $2, $3)");
+        let sql = metered(
+            &schema,
+            &format!("{schema}.pyramid_outbox_records($1, $2, $3)"),
+        );
         let bytes_max = i64::try_from(batch.bytes).unwrap_or(i64::MAX);
         let result = session
             .connection
@@ -285,8 +277,8 @@ impl Database {
             )
             .await;
         let rows = result.map_err(|error| session.handle_error(&error))?;
-        let seconds = rows.first().and_then(|it| it.try_get("elapsed").ok());
-        self.charge("records", duration(seconds), batch_work(batch));
+        let meter = rows.first().and_then(|it| it.try_get("meter").ok());
+        self.charge("records", read_meter(meter, &schema)?, batch_work(batch));
         let rows: Result<_, _> = rows.iter().map(parse_row).collect();
         rows.map_err(|_| unexpected("of a record"))
     }
@@ -319,7 +311,7 @@ impl Database {
             rows: batches.iter().map(|it| it.marks.len()).sum(),
             bytes: 0,
         };
-        self.charge("store_batches", reply.time, work);
+        self.charge("store_batches", reply.cost, work);
         Ok(StoreOutcome {
             known_count: required(reply.first()?, "known_count")?,
             lost_count: required(reply.first()?, "lost_count")?,
@@ -330,21 +322,15 @@ impl Database {
     pub(crate) async fn discard(&self, stream: &str, batch: &str) -> Result<(), Problem> {
         let arguments = format!("{}, {}", literal(stream), literal(batch));
         let reply = self.call("discard", &arguments).await?;
-        self.charge("discard", reply.time, Work::default());
+        self.charge("discard", reply.cost, Work::default());
         Ok(())
     }
 
     /// Records that a batch is archived, and deletes some expired rows. Returns whether more are
     /// due.
-    pub(crate) async fn expire(&self, stream: &str, archived: &str) -> Result<bool, Problem> {
-        let arguments = format!("{}, {}", literal(stream), literal(archived));
-        let reply = self.call("expire", &arguments).await?;
-        let work = Work {
-            rows: required(reply.first()?, "row_count")?,
-            ..Work::default()
-        };
-        self.charge("expire", reply.time, work);
-        flag(reply.first()?, "has_more")
+    pub(crate) async fn expire(&self, stream: &str, archived: String) -> Result<bool, Problem> {
+        let has_more = self.expiry_requests.ask(stream, Expire { archived }, None);
+        has_more.await?.ok_or_else(|| unexpected("place"))
     }
 
     /// Disconnects if another session is waiting to drop or copy this database. `DROP DATABASE`
@@ -362,120 +348,97 @@ impl Database {
         Ok(())
     }
 
-    /// Calls `pyramid_outbox_FUNCTION`. Each result is checked for its revision, because a pooler can
-    /// pass each call to another server.
+    /// Answers the requests of a queue forever, with one call for all that are pending.
+    async fn serve<R: Request>(&self, queue: &Queue<R>, stop: &CancellationToken) {
+        let may_wait = || !stop.is_cancelled() && self.budget_delay().is_zero();
+        loop {
+            queue.wait_for_requests().await;
+            let mut session = self.session.lock().await;
+            let group = queue.take(may_wait(), self.quiet_time());
+            match self.call_group(&mut session, &group).await {
+                // The server has refused the call. One stream may be the cause, and must not stop the others.
+                Err(_) if group.requests.len() > 1 && session.connection.is_open() => {
+                    for single in group.split() {
+                        let answers = self.call_group(&mut session, &single).await;
+                        queue.finish(single, answers, false);
+                    }
+                }
+                answers => queue.finish(group, answers, may_wait()),
+            }
+        }
+    }
+
+    async fn call_group<R: Request>(
+        &self,
+        session: &mut Session,
+        group: &Group<R>,
+    ) -> Result<Answers<R>, Problem> {
+        let arguments = R::arguments(group);
+        let reply = self
+            .call_in(session, R::FUNCTION, &arguments, group.wait)
+            .await?;
+        let (last, rows) = reply.rows.split_last().ok_or_else(|| unexpected("place"))?;
+        let mut answers = Answers::<R> {
+            by_index: BTreeMap::new(),
+            is_cut_short: flag(last, "has_more")?,
+        };
+        let mut work = Work::default();
+        for row in rows {
+            let index = required::<usize>(row, "place")?.wrapping_sub(1);
+            let asked = group
+                .requests
+                .get(index)
+                .ok_or_else(|| unexpected("place"))?;
+            let answer = asked.request.parse(&asked.stream, row, &reply.schema);
+            work = work
+                + answer
+                    .as_ref()
+                    .map_or_else(|_| Work::default(), |(_, it)| *it);
+            answers.by_index.insert(index, answer.map(|(it, _)| it));
+        }
+        self.charge(R::FUNCTION, reply.cost, work);
+        Ok(answers)
+    }
+
+    /// Calls `pyramid_outbox_FUNCTION`.
     async fn call(&self, function: &'static str, arguments: &str) -> Result<Reply, Problem> {
         let mut session = self.session.lock().await;
+        self.call_in(&mut session, function, arguments, Duration::ZERO)
+            .await
+    }
+
+    /// Makes a call that sleeps for up to `wait`.
+    async fn call_in(
+        &self,
+        session: &mut Session,
+        function: &'static str,
+        arguments: &str,
+        wait: Duration,
+    ) -> Result<Reply, Problem> {
         let schema = session.schema().await?;
-        let statement = format!(
-            "SELECT *, (SELECT {schema}.pyramid_revision()) AS revision, {ELAPSED} \
-             FROM {schema}.pyramid_outbox_{function}({arguments})"
-        );
+        let source = format!("{schema}.pyramid_outbox_{function}({arguments})");
         let started_at = Instant::now();
-        match session.query(&statement).await {
-            Ok(rows) => {
-                let revision = rows.first().map(|it| required::<u32>(it, "revision"));
-                if let Some(revision) = revision.transpose()?.filter(|it| *it < REVISION) {
-                    return Err(outdated(&schema, revision));
-                }
-                let seconds = rows.first().map(|it| required(it, "elapsed"));
-                let time = duration(seconds.transpose()?);
-                Ok(Reply { rows, schema, time })
-            }
+        match session.query(&metered(&schema, &source)).await {
+            Ok(rows) => Reply::new(rows, schema),
             Err(error) => {
                 // A failed statement has still loaded the server, for example until a timeout.
                 if error.as_db_error().is_some() && !is_lock_timeout(&error) {
-                    self.charge(function, started_at.elapsed(), Work::default());
+                    let cost = Cost::new(started_at.elapsed().saturating_sub(wait), None);
+                    self.charge(function, cost, Work::default());
                 }
                 Err(session.handle_error(&error))
             }
         }
     }
 
-    fn charge(&self, kind: &'static str, time: Duration, work: Work) {
-        self.budget.lock().charge(kind, time, work, Instant::now());
+    fn charge(&self, kind: &'static str, cost: Cost, work: Work) {
+        self.budget.lock().charge(kind, cost, work, Instant::now());
     }
 }
 
-impl Session {
-    async fn query(&mut self, statement: &str) -> Result<Vec<SimpleQueryRow>, connection::Error> {
-        let sql = format!("{PREAMBLE} {statement}");
-        let mut result = self.connection.simple_query(&sql).await;
-        // The functions have a short lock timeout, so that they lose a deadlock with a TRUNCATE.
-        // Retry such a timeout twice.
-        for _ in 0..2 {
-            if result.as_ref().is_err_and(is_lock_timeout) {
-                result = self.connection.simple_query(&sql).await;
-            }
-        }
-        result
-    }
-
-    async fn ensure_open(&mut self) -> Result<LoginId, Problem> {
-        let login = self.connection.ensure_open().await;
-        login.map_err(|error| self.handle_error(&error))
-    }
-
-    /// Connects if necessary, and returns the outbox's schema for the next call.
-    async fn schema(&mut self) -> Result<String, Problem> {
-        let login = self.ensure_open().await?;
-        let is_current = |(id, at): (_, Instant)| id == login && at.elapsed() < SCHEMA_TTL;
-        if self.lookup.is_some_and(is_current) {
-            return Ok(self.schema.clone());
-        }
-        let named = self.connection.named_schemas().to_vec();
-        let result = self.query(&schema::find_query(&named)).await;
-        let rows = result.map_err(|error| self.handle_error(&error))?;
-        let candidates: Result<Vec<_>, _> = rows.iter().map(schema::Candidate::parse).collect();
-        self.others = candidates?;
-        let schema = match named.as_slice() {
-            [] => schema::choose(&self.others)?,
-            named => schema::choose_named(&self.others, named)?,
-        };
-        self.others.retain(|it| it.schema() != schema);
-        if schema != self.schema {
-            tracing::info!(%schema, "using the outbox of this schema");
-            self.schema.clone_from(&schema);
-        }
-        self.lookup = Some((login, Instant::now()));
-        Ok(schema)
-    }
-
-    /// Converts an error to a [`Problem`]. Also forgets the schema, because the next call may reach
-    /// another server.
-    fn handle_error(&mut self, error: &connection::Error) -> Problem {
-        self.lookup = None;
-        let missing = [
-            SqlState::UNDEFINED_FUNCTION,
-            SqlState::UNDEFINED_TABLE,
-            SqlState::UNDEFINED_COLUMN,
-            SqlState::UNDEFINED_OBJECT,
-            SqlState::INVALID_SCHEMA_NAME,
-        ];
-        let problem = match error.as_db_error() {
-            Some(error) if error.code().code() == IDENTITY_MISSING_CODE => {
-                Problem::new("IDENTITY_MISSING", error.message())
-            }
-            Some(error) if *error.code() == SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE => {
-                not_installed(&format!("{}; {INSTALL}", error.message()))
-            }
-            Some(error) if missing.contains(error.code()) => {
-                let cause = error.message();
-                not_installed(&format!("the outbox is incomplete: {cause}; {INSTALL}"))
-            }
-            Some(_) | None => Problem::new("DATABASE", error_chain(error)),
-        };
-        // Only a RAISE advises statements. Other errors can quote a row.
-        match error.as_db_error() {
-            Some(error) if error.routine() == Some("exec_stmt_raise") => {
-                let start = problem.message.find(error.message()).unwrap_or_default();
-                let found = statement::find(error.message()).into_iter();
-                let found = found.map(|(at, text)| (start + at.start..start + at.end, text));
-                problem.extract_commands(found.collect())
-            }
-            Some(_) | None => problem,
-        }
-    }
+/// Returns the query for the rows of `source`, each with the column that [`read_meter`] reads.
+fn metered(schema: &str, source: &str) -> String {
+    format!("SELECT *, (SELECT {schema}.pyramid_outbox_meter()) AS meter FROM {source}")
 }
 
 impl Chain<'_> {
@@ -488,218 +451,5 @@ impl Chain<'_> {
             literal(self.target),
             self.epoch
         )
-    }
-}
-
-fn is_lock_timeout(error: &connection::Error) -> bool {
-    let error = error.as_db_error();
-    error.is_some_and(|it| *it.code() == SqlState::LOCK_NOT_AVAILABLE)
-}
-
-fn duration(seconds: Option<f64>) -> Duration {
-    // The server's clock can go back.
-    Duration::try_from_secs_f64(seconds.unwrap_or_default()).unwrap_or_default()
-}
-
-fn batch_work(batch: &PendingBatch) -> Work {
-    Work {
-        batches: 1,
-        rows: batch.row_count,
-        bytes: batch.bytes,
-    }
-}
-
-/// Returns the statement that lets this database send a stream's rows to `target`.
-fn allow_call(schema: &str, stream: &str, target: &str) -> String {
-    let [stream, target] = [stream, target].map(statement::literal);
-    format!("SELECT {schema}.pyramid_outbox_allow({stream}, {target});")
-}
-
-/// Returns the problem of an outbox whose SQL has the older revision `installed`.
-fn outdated(schema: &str, installed: u32) -> Problem {
-    let select_schema = format!("SET LOCAL search_path = {schema}");
-    not_installed(&format!(
-        "the database has revision {installed} of Pyramid's SQL, but this pusher needs revision \
-         {REVISION}; with the CLI of version {}, run command 1, or see \
-         docs/guides/upgrade.md#upgrade-the-sql",
-        env!("CARGO_PKG_VERSION")
-    ))
-    .with_commands([format!(
-        "pyramid sql postgresql | psql --set ON_ERROR_STOP=1 --single-transaction --command {} \
-         --file - \"$DATABASE_URL\"",
-        shell_quote(&select_schema)
-    )])
-}
-
-fn parse_successor(
-    row: &SimpleQueryRow,
-    schema: &str,
-    chain: Chain<'_>,
-) -> Result<Successor, Problem> {
-    let detach_or_allow = || {
-        let detach = format!("SELECT {schema}.pyramid_outbox_detach();");
-        [detach, allow_call(schema, chain.stream, chain.target)]
-    };
-    let text = |column| required::<String>(row, column);
-    match text("outcome")?.as_str() {
-        "batch" => Ok(Successor::Batch(PendingBatch {
-            name: text("batch_name")?,
-            base: text("base_name")?,
-            row_count: required(row, "row_count")?,
-            bytes: required(row, "bytes")?,
-            first_mark: text("first_mark")?,
-            has_more: flag(row, "has_more")?,
-        })),
-        "nothing" => Ok(Successor::Nothing),
-        "changed" => Ok(Successor::Changed {
-            name: text("batch_name")?,
-            base: text("base_name")?,
-        }),
-        "unknown_cursor" => Ok(Successor::UnknownCursor {
-            oldest: required(row, "oldest_number")?,
-            last: required(row, "last_number")?,
-        }),
-        "vanished" => Ok(Successor::CursorVanished {
-            first: text("base_name")?,
-        }),
-        "other_identity" => Ok(Successor::OtherIdentity),
-        "other_target" => Err(Problem::new(
-            DESTINATION_CHANGED,
-            "this outbox has sent to another stream, or to another Writer; if this database is a \
-             copy, run command 1 as the tables' owner, which deletes its unsent rows; if it is the \
-             original, and should send to this stream, run command 2",
-        )
-        .with_commands(detach_or_allow())),
-        "other_stream" => Err(Problem::new(
-            DESTINATION_CHANGED,
-            format!(
-                "the cursor belongs to the stream \"{}\"; if this stream replaces it, rename it in \
-                 pyramid_outbox_batches and then in pyramid_outbox, and otherwise remove the cursor",
-                text("other_stream")?
-            ),
-        )),
-        "older_server" => Err(Problem::new(
-            SECOND_DATABASE,
-            "an older database with the same identity is also sending, so this database has \
-             stopped; if it is a copy, run command 1 as the tables' owner, which deletes its unsent \
-             rows; if it is the original or the new primary, stop the other database, and run \
-             command 2",
-        )
-        .with_commands(detach_or_allow())),
-        _ => Err(unexpected("outcome")),
-    }
-}
-
-fn not_installed(message: &str) -> Problem {
-    Problem::new(NOT_INSTALLED, message)
-}
-
-fn unexpected(column: &str) -> Problem {
-    not_installed(&format!(
-        "the outbox has returned an unexpected column {column}; {INSTALL}"
-    ))
-}
-
-/// Quotes text as an escape string, which has the same meaning whatever the value of
-/// `standard_conforming_strings` is.
-fn literal(text: &str) -> String {
-    let escaped = text.replace('\\', "\\\\").replace('\'', "''");
-    format!("E'{escaped}'::pg_catalog.text")
-}
-
-fn nullable(text: Option<&str>) -> String {
-    text.map_or_else(|| "NULL::pg_catalog.text".to_owned(), literal)
-}
-
-fn array<'a>(items: impl Iterator<Item = Option<&'a str>>) -> String {
-    let items: Vec<_> = items.map(nullable).collect();
-    format!("ARRAY[{}]", items.join(", "))
-}
-
-fn optional<T: FromStr>(row: &SimpleQueryRow, column: &str) -> Result<Option<T>, Problem> {
-    let text = row.try_get(column).map_err(|_| unexpected(column))?;
-    text.map(str::parse)
-        .transpose()
-        .map_err(|_| unexpected(column))
-}
-
-fn required<T: FromStr>(row: &SimpleQueryRow, column: &str) -> Result<T, Problem> {
-    optional(row, column)?.ok_or_else(|| unexpected(column))
-}
-
-fn flag(row: &SimpleQueryRow, column: &str) -> Result<bool, Problem> {
-    Ok(optional::<char>(row, column)? == Some('t'))
-}
-
-fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStream, Problem> {
-    let stream: String = required(row, "stream")?;
-    let backlog = match optional(row, "unsent_rows")? {
-        Some(rows) => Some(Backlog {
-            rows,
-            oldest_age: Duration::from_millis(required(row, "oldest_age_ms")?),
-            lost_transactions: required(row, "lost_rows")?,
-        }),
-        None => None,
-    };
-    let warning = match optional::<String>(row, "other_server")?.as_deref() {
-        Some("newer") => {
-            let allow = allow_call(schema, &stream, &required::<String>(row, "target")?);
-            let message = "a newer database with the same identity has also sent records, which \
-                 pyramid_outbox_lost lists; this database continues to send; detach the copy, or \
-                 shut this database down if it is an old primary; to end this report, run command 1";
-            Some(Problem::new(SECOND_DATABASE, message).with_commands([allow]))
-        }
-        Some(_) | None => None,
-    };
-    Ok(PolledStream {
-        stream,
-        sender: optional(row, "sender")?,
-        table: TableState {
-            role: Role::default(),
-            claimed_at: optional(row, "claimed_at")?,
-            last_batch: optional(row, "last_batch")?,
-            is_at_start: flag(row, "is_at_start")?,
-            has_waiting_rows: flag(row, "has_waiting")?,
-            needs_bound: flag(row, "needs_bound")?,
-            needs_expiry: flag(row, "needs_expiry")?,
-        },
-        backlog,
-        warning,
-    })
-}
-
-fn parse_row(row: &tokio_postgres::Row) -> Result<Row, tokio_postgres::Error> {
-    let names: Option<Vec<String>> = row.try_get("header_names")?;
-    let values: Option<Vec<String>> = row.try_get("header_values")?;
-    let headers = names
-        .into_iter()
-        .flatten()
-        .zip(values.into_iter().flatten())
-        .map(|(name, value)| Header {
-            name,
-            value: value.into(),
-        });
-    Ok(Row {
-        mark: row.try_get("mark")?,
-        time_ms: row.try_get("time_ms")?,
-        record: Record {
-            key: Bytes::copy_from_slice(row.try_get("key")?),
-            value: Bytes::copy_from_slice(row.try_get("value")?),
-            headers: headers.collect(),
-            erased: false,
-        },
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quotes_and_backslashes_cannot_end_a_literal() {
-        assert_eq!(
-            array([Some(r"a\'b"), None].into_iter()),
-            r"ARRAY[E'a\\''b'::pg_catalog.text, NULL::pg_catalog.text]"
-        );
     }
 }

@@ -1,9 +1,9 @@
 //! [`Scheduler`]: decides when the sender of a stream runs a round or deletes expired rows. This
 //! module performs no I/O.
 //!
-//! For each stream, the database names one pusher, which acts on every poll. The other pushers
-//! stand by, and act only if work remains undone. The roles only divide the work: it is safe for
-//! any number of pushers to run rounds at once.
+//! For each stream, the database names one pusher, which waits for rows and acts on every poll. The
+//! other pushers stand by, and act only if work remains undone. The roles only divide the work: it is
+//! safe for any number of pushers to run rounds at once.
 
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ const TAKEOVER_DELAY: Duration = Duration::from_millis(1500);
 /// The same delay for expiry. It is longer, because batches normally wait a few seconds for the
 /// Writer's archive.
 const EXPIRY_TAKEOVER_DELAY: Duration = Duration::from_secs(10);
+/// A round waits this long for rows. The sender then checks again whether the stream is paused.
+const ROUND_WAIT: Duration = Duration::from_millis(500);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,6 +100,7 @@ pub(crate) struct Scheduler {
     sending_stall: Option<Stall>,
     expiry_stall: Option<Stall>,
     expiry_due_at: Instant,
+    has_more_to_expire: bool,
 }
 
 impl Scheduler {
@@ -107,6 +110,7 @@ impl Scheduler {
             sending_stall: None,
             expiry_stall: None,
             expiry_due_at: now,
+            has_more_to_expire: false,
         }
     }
 
@@ -133,6 +137,21 @@ impl Scheduler {
         }
     }
 
+    /// Returns for how long a round may wait for rows, if no poll calls for a round. After a failure,
+    /// the next batch may exist already, which only a poll shows.
+    pub(crate) fn round_wait(&self, role: Role) -> Option<Duration> {
+        let is_steady = match self.last_round {
+            LastRound::None | LastRound::Ended(Outcome::Idle | Outcome::Sent { .. }, _) => true,
+            LastRound::Ended(Outcome::Overtaken, _) | LastRound::Failed(_) => false,
+        };
+        let wait = if self.has_more_to_expire {
+            Duration::ZERO
+        } else {
+            ROUND_WAIT
+        };
+        (is_steady && role == Role::Sender).then_some(wait)
+    }
+
     pub(crate) fn round_ended(&mut self, outcome: Outcome, now: Instant) {
         self.last_round = LastRound::Ended(outcome, now);
         self.sending_stall = None;
@@ -146,11 +165,13 @@ impl Scheduler {
     pub(crate) fn needs_expiry(&mut self, cursor: &str, table: &TableState, now: Instant) -> bool {
         let is_undone = table.needs_expiry;
         let stalled = Stall::observe(&mut self.expiry_stall, is_undone, cursor, table, now);
+        self.has_more_to_expire = false;
         let is_own = table.role == Role::Sender || stalled >= EXPIRY_TAKEOVER_DELAY;
         is_undone && is_own && now >= self.expiry_due_at
     }
 
     pub(crate) fn expiry_ended(&mut self, has_more: bool, now: Instant) {
+        self.has_more_to_expire = has_more;
         if !has_more {
             self.expiry_due_at = now + EXPIRY_INTERVAL;
         }

@@ -120,7 +120,7 @@ pub fn run(
             senders.collect::<()>(),
             reporter.report_own_streams().boxed(),
             reporter.watch_other_streams().boxed(),
-            shared.database.renew_connection().boxed(),
+            shared.database.run(&shared.stop).boxed(),
         );
         tokio::select! {
             biased;

@@ -1,7 +1,7 @@
 //! [`Poller`]: asks the database about all streams in one query, and passes the result to their senders.
 //!
-//! The poller polls a stream often only if the database names this pusher as the stream's sender.
-//! All polls stay within the pusher's budget of database time.
+//! The poller polls a stream often only if the database names this pusher as the stream's sender, and
+//! the sender is not waiting for rows in the database. All polls stay within the pusher's budget of database time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +19,8 @@ use crate::problem::{Problem, ProblemLog};
 use crate::shared::Shared;
 use crate::status::{DatabaseBacklog, NamedSender, Status, StreamBacklog};
 
-/// The interval of a sender's polls right after a batch. The interval grows with the time since the
-/// batch.
-const BUSY_INTERVAL: Duration = Duration::from_millis(15);
-const QUIET_TIME_DIVISOR: u32 = 4;
-/// The longest interval of a sender's polls. An idle sender thus runs fewer than ten queries per
-/// second.
-const IDLE_INTERVAL: Duration = Duration::from_millis(110);
+/// The interval of a sender's polls in a quiet outbox.
+const IDLE_INTERVAL: Duration = Duration::from_millis(125);
 /// The interval of the polls that cover all streams, and count their unsent rows.
 const SENDER_BACKLOG_INTERVAL: Duration = Duration::from_secs(1);
 const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,8 +29,9 @@ const OTHER_OUTBOXES_FACTOR: u32 = 5;
 /// Another pusher's claim no longer counts once the claim and the stream's last batch have not
 /// changed for this long.
 const CLAIM_STALL_MAX: Duration = Duration::from_secs(10);
-/// The longest interval of a stopping pusher's polls. The interval grows with the time since the
-/// stop.
+/// The interval of a stopping pusher's polls is this part of the time since the stop, within limits.
+const STOP_TIME_DIVISOR: u32 = 4;
+const STOP_INTERVAL_MIN: Duration = Duration::from_millis(15);
 const STOP_INTERVAL_MAX: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A network policy may admit a new Pod late, and the application may still have to migrate the
@@ -93,7 +89,7 @@ struct SenderState {
     activity: Activity,
     /// The last known value of the cursor, from which the poll counts the unsent rows.
     cursor: Option<String>,
-    sent_at: Option<Instant>,
+    is_waiting: bool,
     wants_claim: bool,
 }
 
@@ -118,10 +114,12 @@ impl PollerLink {
         self.state.lock().cursor = Some(cursor.to_owned());
     }
 
-    /// Shortens the interval of the stream's polls.
-    pub(crate) fn batch_sent(&self) {
-        self.state.lock().sent_at = Some(Instant::now());
-        self.wake.notify_one();
+    /// Sets whether the sender waits for rows in the database, and so needs no frequent polls.
+    pub(crate) fn set_waiting(&self, is_waiting: bool) {
+        let was_waiting = std::mem::replace(&mut self.state.lock().is_waiting, is_waiting);
+        if was_waiting != is_waiting {
+            self.wake.notify_one();
+        }
     }
 
     /// Asks the poller to claim each stream whose sender is not blocked.
@@ -145,13 +143,11 @@ impl Stream {
         self.role == Role::Sender && self.state.lock().activity != Activity::Blocked
     }
 
-    /// Returns when this stream needs its next frequent poll. Returns `None` if this pusher is not
-    /// sending the stream, so that the polls of the backlog are enough.
+    /// Returns when this stream needs its next frequent poll, or `None` if the polls of the backlog
+    /// are enough.
     fn due_at(&self) -> Option<Instant> {
-        let quiet = self.state.lock().sent_at.map(|it| self.polled_at - it);
-        let interval = quiet.map_or(IDLE_INTERVAL, |it| it / QUIET_TIME_DIVISOR);
-        let due_at = self.polled_at + interval.clamp(BUSY_INTERVAL, IDLE_INTERVAL);
-        self.is_sending().then_some(due_at)
+        let is_waiting = self.state.lock().is_waiting;
+        (self.is_sending() && !is_waiting).then(|| self.polled_at + IDLE_INTERVAL)
     }
 
     /// Passes the result of a poll that has started at `at` to the sender.
@@ -261,7 +257,7 @@ impl<'a> Poller<'a> {
             let state = Arc::new(Mutex::new(SenderState {
                 activity: Activity::Blocked,
                 cursor: None,
-                sent_at: None,
+                is_waiting: false,
                 // A new pusher claims its streams, because in a rollout the newest Pod stays the
                 // longest.
                 wants_claim: true,
@@ -324,8 +320,8 @@ impl<'a> Poller<'a> {
             if let Err(problem) = self.poll().await {
                 self.report_failure(problem);
             }
-            let interval = stopped_at.elapsed() / QUIET_TIME_DIVISOR;
-            sleep(interval.clamp(BUSY_INTERVAL, STOP_INTERVAL_MAX)).await;
+            let interval = stopped_at.elapsed() / STOP_TIME_DIVISOR;
+            sleep(interval.clamp(STOP_INTERVAL_MIN, STOP_INTERVAL_MAX)).await;
         }
     }
 
@@ -422,7 +418,7 @@ impl<'a> Poller<'a> {
 
         let started_at = Instant::now();
         // Streams that are nearly due share the poll.
-        let horizon = started_at + BUSY_INTERVAL;
+        let horizon = started_at + IDLE_INTERVAL / 2;
         let is_due = |it: &Stream| with_backlog || it.due_at().is_some_and(|at| at < horizon);
         let due: Vec<_> = self.streams.iter().map(is_due).collect();
         let other_cursors = with_backlog.then(|| self.status.other_cursors());

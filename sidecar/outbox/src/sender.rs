@@ -15,7 +15,7 @@ use pyramid_protocol::pb::v1::{Reason, Refusal};
 use pyramid_runtime::Backoff;
 use tokio::time::{Instant, sleep};
 
-use crate::batch::{self, PendingBatch, SentBatch, invalid_row, is_same_chain};
+use crate::batch::{self, PendingBatch, Row, SentBatch, invalid_row, is_same_chain};
 use crate::database::Chain;
 use crate::duty::{Role, Scheduler, has_work};
 use crate::expiry::ArchiveTracker;
@@ -31,6 +31,9 @@ const TURN_INTERVAL_MAX: Duration = Duration::from_millis(2200);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// A small batch counts as this large, which limits the number of open append sessions.
 const IN_FLIGHT_BYTES_MIN: usize = 128 << 10;
+/// A sender that must wait for its turn to append drops the rows of a batch above this size, and
+/// fetches them again.
+const IDLE_ROWS_BYTES_MAX: usize = 4 << 10;
 /// If a search of the stream has failed, the next search waits this many times its duration.
 const SEARCH_DELAY_FACTOR: u32 = 10;
 const SEARCH_DELAY_MIN: Duration = Duration::from_secs(5);
@@ -139,6 +142,8 @@ impl<'a> Sender<'a> {
                 backoff.reset();
             }
             let budget_delay = shared.database.budget_delay();
+            let will_wait = !is_stopping && self.round_wait().is_some();
+            self.poller.set_waiting(will_wait);
             let (delay, ends_at_poll) = match result {
                 // Continue at once, even if another sender has overtaken this sender. The other
                 // sender may be stopping too.
@@ -150,6 +155,7 @@ impl<'a> Sender<'a> {
                 Ok(
                     TurnOutcome::Round(Outcome::Sent { has_more: true }) | TurnOutcome::Expiring,
                 ) => (budget_delay, false),
+                Ok(_) if will_wait => (budget_delay, false),
                 Ok(_) => (TURN_INTERVAL_MAX, true),
                 Err(_) => (backoff.next_delay().max(budget_delay), false),
             };
@@ -163,6 +169,14 @@ impl<'a> Sender<'a> {
                 () = sleep(delay) => {}
             }
         }
+    }
+
+    /// Returns for how long the next round may wait for rows, or `None` if rounds must follow polls.
+    fn round_wait(&self) -> Option<Duration> {
+        let is_polled = matches!(*self.poller.table.borrow(), LastPoll::Polled(_));
+        let is_sending = is_polled && self.logged_state == LoggedState::Sending;
+        let wait = self.scheduler.round_wait(self.role());
+        wait.filter(|_| is_sending && self.shared.database.is_active())
     }
 
     /// Runs a round if there may be work, and deletes old rows if that is due.
@@ -195,18 +209,24 @@ impl<'a> Sender<'a> {
         } else {
             TurnOutcome::Idle
         });
-        if self
+        let is_due = self
             .scheduler
             .needs_round(&cursor, &polled.state, polled.at)
-            || (is_stopping && has_work)
-        {
-            result = self.round(&route, &polled).await;
-            match &result {
+            || (is_stopping && has_work);
+        let wait = self.round_wait().filter(|_| !is_due && !is_stopping);
+        if is_due || wait.is_some() {
+            match self.round(&route, &polled, wait).await {
+                // No row has come.
+                Ok(TurnOutcome::Idle) => {}
                 Ok(TurnOutcome::Round(outcome)) => {
-                    self.scheduler.round_ended(*outcome, Instant::now());
+                    self.scheduler.round_ended(outcome, Instant::now());
+                    result = Ok(TurnOutcome::Round(outcome));
                 }
-                Ok(_) => return result,
-                Err(_) => self.scheduler.round_failed(cursor.clone()),
+                Ok(other) => return Ok(other),
+                Err(problem) => {
+                    self.scheduler.round_failed(cursor.clone());
+                    result = Err(problem);
+                }
             }
         }
         if !polled.state.needs_expiry {
@@ -227,7 +247,13 @@ impl<'a> Sender<'a> {
         result
     }
 
-    async fn round(&mut self, route: &Route, polled: &StreamPoll) -> Result<TurnOutcome, Problem> {
+    /// Runs a round. With `wait`, the round first waits for rows, and is idle if none come.
+    async fn round(
+        &mut self,
+        route: &Route,
+        polled: &StreamPoll,
+        mut wait: Option<Duration>,
+    ) -> Result<TurnOutcome, Problem> {
         let shared = self.shared;
         let stream = self.stream.clone();
         let stream = stream.as_str();
@@ -240,6 +266,8 @@ impl<'a> Sender<'a> {
         let cursor_name = cursor_name(&polled.database_id);
         let mut scan = Scan::new(route, &cursor_name, shared.host.read_budget());
         let mut search = None;
+        let mut rows = None;
+        let follows_poll = wait.is_none();
         let result = loop {
             let history = self.target.history();
             let chain = Chain {
@@ -260,9 +288,16 @@ impl<'a> Sender<'a> {
                 },
                 Action::FindSuccessor(cursor) => {
                     scan.close();
-                    Event::Successor(shared.database.find_successor(chain, &cursor).await?)
+                    let found = shared.database.find_successor(chain, cursor, wait.take());
+                    let Some(found) = found.await? else {
+                        return Ok(TurnOutcome::Idle);
+                    };
+                    rows = found.rows;
+                    Event::Successor(found.successor)
                 }
-                Action::Append(cursor, batch) => self.append(route, cursor, batch).await?,
+                Action::Append(cursor, batch) => {
+                    self.append(route, cursor, batch, rows.take()).await?
+                }
                 Action::MoveCursor(base, next) => {
                     let moved = self.target.move_cursor(route, base, next, Bytes::new());
                     moved.await?
@@ -294,19 +329,9 @@ impl<'a> Sender<'a> {
             action = round.step(event);
         };
 
-        match (&result, search) {
-            (Ok(Outcome::Idle | Outcome::Sent { .. }), Some(search)) => {
-                log_end_of_search(stream, search.lost_count);
-            }
-            (Err(problem), Some(_)) if problem.reason == CURSOR_UNKNOWN => {
-                let delay = started_at.elapsed() * SEARCH_DELAY_FACTOR;
-                self.search_due_at =
-                    Instant::now() + delay.clamp(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX);
-            }
-            _ => {}
-        }
-        if let Ok(Outcome::Sent { .. }) = result {
-            self.poller.batch_sent();
+        self.end_search(search, &result, started_at);
+        // A wait can outlast another pusher's claim, which must then stay.
+        if follows_poll && let Ok(Outcome::Sent { .. }) = result {
             self.take_over();
         }
         result.map(TurnOutcome::Round)
@@ -336,6 +361,26 @@ impl<'a> Sender<'a> {
             was_sender: false,
             log_due_at: Instant::now(),
             lost_count: 0,
+        }
+    }
+
+    /// Logs the end of a round's search, if there was one, or delays the next search.
+    fn end_search(
+        &mut self,
+        search: Option<SearchProgress>,
+        result: &Result<Outcome, Problem>,
+        started_at: Instant,
+    ) {
+        match (result, search) {
+            (Ok(Outcome::Idle | Outcome::Sent { .. }), Some(search)) => {
+                log_end_of_search(self.stream.as_str(), search.lost_count);
+            }
+            (Err(problem), Some(_)) if problem.reason == CURSOR_UNKNOWN => {
+                let delay = started_at.elapsed() * SEARCH_DELAY_FACTOR;
+                self.search_due_at =
+                    Instant::now() + delay.clamp(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX);
+            }
+            _ => {}
         }
     }
 
@@ -389,6 +434,7 @@ impl<'a> Sender<'a> {
         route: &Route,
         cursor: String,
         batch: PendingBatch,
+        mut rows: Option<Vec<Row>>,
     ) -> Result<Event, Problem> {
         let shared = self.shared;
         if batch.row_count == 1 && batch.bytes > RECORD_BYTES_MAX {
@@ -400,16 +446,22 @@ impl<'a> Sender<'a> {
         if batch.bytes > RECORD_BYTES_MAX {
             return Ok(Event::Overtaken);
         }
-        let _in_flight = shared
-            .in_flight
-            .reserve(batch.encoded_len_max().max(IN_FLIGHT_BYTES_MIN))
-            .await;
+        let in_flight_bytes = batch.encoded_len_max().max(IN_FLIGHT_BYTES_MIN);
+        if shared.in_flight.free() < in_flight_bytes
+            && batch.encoded_len_max() > IDLE_ROWS_BYTES_MAX
+        {
+            rows = None;
+        }
+        let _in_flight = shared.in_flight.reserve(in_flight_bytes).await;
         let memory = shared.host.admit_append(batch.encoded_len_max()).await;
         let _memory = memory.ok_or_else(|| {
             let message = "the pusher is short of memory; raise its limit if this persists";
             Refusal::new(Reason::ResourceExhausted, message)
         })?;
-        let rows = shared.database.rows(self.stream.as_str(), &batch).await?;
+        let rows = match rows {
+            Some(rows) => rows,
+            None => shared.database.rows(self.stream.as_str(), &batch).await?,
+        };
         if rows.is_empty() || rows.len() != batch.row_count {
             return Ok(Event::Overtaken);
         }
@@ -487,7 +539,9 @@ impl<'a> Sender<'a> {
             return Ok(false);
         };
         let database = &self.shared.database;
-        let has_more = database.expire(self.stream.as_str(), archived).await?;
+        let has_more = database
+            .expire(self.stream.as_str(), archived.to_owned())
+            .await?;
         if !has_more {
             self.archive.clear();
         }

@@ -1,7 +1,6 @@
 -- Forms a new batch after `base`, which is the chain's last batch, and raises id_bound if possible.
 -- `batch_name` is NULL if no row waits.
--- `drawn_id` is the sequence's last value, which the caller must read before this transaction gets its
--- transaction id. Only older transactions can then have drawn an id up to `drawn_id`.
+-- `drawn_id` is from pyramid_outbox_drawn_id. This is the only function that decides what a batch contains.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_form_batch(
     base @schema@.pyramid_outbox_batches, server_since bigint, drawn_id bigint,
     OUT batch_name text, OUT row_count bigint, OUT bytes bigint, OUT first_mark uuid, OUT has_more boolean
@@ -14,6 +13,9 @@ DECLARE
     -- Check this before reading the queue, so that the read sees the rows of all settled transactions.
     is_settled CONSTANT boolean := @schema@.pyramid_outbox_is_settled(base.settling_xid);
     first_id bigint;
+    top_id bigint;
+    has_lost boolean;
+    has_moved boolean := false;
     waiting uuid[];
     candidate record;
     chosen uuid[] := '{}';
@@ -23,24 +25,31 @@ BEGIN
     -- After a move by logical replication, the sequence can be behind the ids of the copied rows. New
     -- rows would then be below the bound, and before the older rows. So reset the bound, and put the
     -- copied rows first.
-    IF (SELECT last_value FROM @schema@.pyramid_outbox_id_seq) < greatest(base.last_id, base.settling_id) THEN
-        next.id_bound := 0;
-        next.settling_id := 0;
+    IF drawn_id < greatest(base.last_id, base.settling_id) THEN
+        IF (SELECT last_value FROM @schema@.pyramid_outbox_id_seq) < greatest(base.last_id, base.settling_id) THEN
+            next.id_bound := 0;
+            next.settling_id := 0;
+        END IF;
     END IF;
-    IF EXISTS (
-        SELECT FROM @schema@.pyramid_outbox_waiting(base.stream, (SELECT last_value + 1 FROM @schema@.pyramid_outbox_id_seq), 1) AS w
-        WHERE w.id > (SELECT last_value FROM @schema@.pyramid_outbox_id_seq)
-    ) THEN
+    LOOP
+        SELECT array_agg(mark), min(id), max(id), EXISTS (SELECT FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream)
+        INTO waiting, first_id, top_id, has_lost FROM (
+            SELECT DISTINCT id, mark FROM @schema@.pyramid_outbox_waiting(base.stream, next.id_bound, rows_max) ORDER BY id, mark LIMIT rows_max
+        ) AS oldest;
+        EXIT WHEN waiting IS NULL OR cardinality(waiting) < rows_max AND top_id <= pg_sequence_last_value('@schema@.pyramid_outbox_id_seq');
+        -- A subquery as an argument would make PostgreSQL plan the function again for each call.
+        top_id := (SELECT last_value FROM @schema@.pyramid_outbox_id_seq);
+        EXIT WHEN NOT EXISTS (
+            SELECT FROM @schema@.pyramid_outbox_waiting(base.stream, top_id + 1, 1) AS w
+            WHERE w.id > (SELECT last_value FROM @schema@.pyramid_outbox_id_seq)
+        ) OR has_moved;
         PERFORM @schema@.pyramid_outbox_put_first(base.stream, ARRAY(
             SELECT w.mark FROM @schema@.pyramid_outbox_waiting(base.stream, 0::bigint, NULL::integer) AS w
             WHERE w.id NOT BETWEEN 0 AND (SELECT last_value FROM @schema@.pyramid_outbox_id_seq) ORDER BY w.id
         ));
-    END IF;
-
-    SELECT array_agg(mark ORDER BY id, mark), min(id) INTO waiting, first_id FROM (
-        SELECT DISTINCT id, mark FROM @schema@.pyramid_outbox_waiting(base.stream, next.id_bound, rows_max) ORDER BY id, mark LIMIT rows_max
-    ) AS oldest;
-    next.id_bound := greatest(next.id_bound, least(first_id, CASE WHEN is_settled THEN next.settling_id + 1 ELSE next.id_bound END));
+        has_moved := true;
+    END LOOP;
+    next.id_bound := @schema@.pyramid_outbox_raised_bound(next.id_bound, first_id, next.settling_id, is_settled);
     IF is_settled THEN
         next.settling_id := drawn_id;
         next.settling_xid := pg_current_xact_id();
@@ -50,19 +59,18 @@ BEGIN
     -- has its records, which the pusher then lists as lost. If that transaction commits later, its rows
     -- appear in the queue. Take these rows out of the queue and off the list, and do not send them
     -- again.
-    sent := ARRAY(
-        SELECT listed.mark FROM unnest(waiting) AS listed (mark)
-        WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream)
-            AND (SELECT true FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream AND mark = listed.mark)
-    );
-    IF cardinality(sent) > 0 THEN
+    IF has_lost THEN
+        sent := ARRAY(
+            SELECT listed.mark FROM unnest(waiting) AS listed (mark)
+            WHERE (SELECT true FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream AND mark = listed.mark)
+        );
         DELETE FROM @schema@.pyramid_outbox_lost WHERE stream = base.stream AND mark = ANY (sent);
         PERFORM @schema@.pyramid_outbox_take(base.stream, sent);
         waiting := ARRAY(SELECT mark FROM unnest(waiting) WITH ORDINALITY AS listed (mark, place) WHERE mark <> ALL (sent) ORDER BY place);
     END IF;
 
     bytes := 0;
-    has_more := cardinality(waiting) = rows_max;
+    has_more := coalesce(cardinality(waiting) = rows_max, false);
     FOR candidate IN SELECT r.place, r.mark, r.bytes FROM @schema@.pyramid_outbox_rows(base.stream, waiting) AS r ORDER BY r.place LOOP
         IF bytes + candidate.bytes > bytes_max AND cardinality(chosen) > 0 THEN
             waiting := waiting[1 : candidate.place - 1];
@@ -123,15 +131,17 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_batch(
 ) LANGUAGE plpgsql AS $$
 DECLARE
     bytes_max CONSTANT integer := 524288;
-    drawn_id CONSTANT bigint := (SELECT last_value FROM @schema@.pyramid_outbox_id_seq);
+    drawn_id CONSTANT bigint := @schema@.pyramid_outbox_drawn_id();
     cluster_id CONSTANT text := split_part(new_target, '/', 1);
-    -- The number of the cursor's batch, its chain, and the server that has formed the batch.
-    cursor_parts CONSTANT text[] := regexp_match(replace(cursor_value, '-', ''), '^([0-9]{1,18})[:]([0-9a-f]{8})([0-9a-f]{12})');
-    cursor_server CONSTANT bigint := ('x' || cursor_parts[3])::bit(48)::bigint;
+    -- The UUID in the name of the cursor's batch. It starts with the chain, and with the server that has formed the batch.
+    cursor_uuid CONSTANT text := CASE WHEN cursor_value COLLATE "C" ~ '^[0-9]{1,18}[:][0-9a-f]{8}(-[0-9a-f]{4}){3}'
+        THEN replace(split_part(cursor_value, ':', 2), '-', '') END;
+    cursor_server CONSTANT bigint := ('x' || substr(cursor_uuid, 9, 12))::bit(48)::bigint;
     chain @schema@.pyramid_outbox_streams;
     last @schema@.pyramid_outbox_batches;
     successor @schema@.pyramid_outbox_batches;
     base bigint;
+    formed record;
 BEGIN
     IF (@schema@.pyramid_outbox_check()).database_id IS DISTINCT FROM caller_id THEN
         outcome := 'other_identity';
@@ -186,7 +196,13 @@ BEGIN
         END IF;
     END IF;
 
-    base := @schema@.pyramid_outbox_number(stream_name, cursor_value);
+    IF cursor_value = last.name THEN
+        base := last.number;
+        base_name := last.name;
+    ELSE
+        base := @schema@.pyramid_outbox_number(stream_name, cursor_value);
+        SELECT name INTO base_name FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base;
+    END IF;
     IF base IS NULL THEN
         outcome := 'unknown_cursor';
         last_number := last.number;
@@ -194,8 +210,9 @@ BEGIN
         -- Another server has formed the cursor's batch. If its number is higher than any that an
         -- earlier server can have appended, this database has not lost the batch: a second live
         -- database is sending.
-        IF chain.epoch = target_epoch AND cursor_server <> chain.server_since AND cursor_parts[2] = left(split_part(last.name, ':', 2), 8)
-            AND cursor_parts[1]::bigint > greatest(chain.inherited_number_max, oldest_number) AND chain.inherited_number_max IS NOT NULL
+        IF chain.epoch = target_epoch AND cursor_server <> chain.server_since AND left(cursor_uuid, 8) = left(split_part(last.name, ':', 2), 8)
+            AND (CASE WHEN cursor_uuid IS NOT NULL THEN split_part(cursor_value, ':', 1) END)::bigint > greatest(chain.inherited_number_max, oldest_number)
+            AND chain.inherited_number_max IS NOT NULL
         THEN
             UPDATE @schema@.pyramid_outbox_streams SET other_server = CASE WHEN cursor_server < server_since THEN 'older' ELSE 'newer' END
             WHERE stream = stream_name RETURNING CASE WHEN other_server = 'older' THEN 'older_server' ELSE outcome END INTO outcome;
@@ -203,7 +220,6 @@ BEGIN
         RETURN;
     END IF;
 
-    SELECT name INTO base_name FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = base;
     IF cursor_value = '' AND chain.has_had_cursor THEN
         outcome := 'vanished';
         RETURN;
@@ -218,12 +234,15 @@ BEGIN
     END IF;
 
     IF base = last.number THEN
-        SELECT * INTO batch_name, row_count, bytes, first_mark, has_more
-        FROM @schema@.pyramid_outbox_form_batch(last, chain.server_since, drawn_id);
+        formed := @schema@.pyramid_outbox_form_batch(last, chain.server_since, drawn_id);
+        batch_name := formed.batch_name;
+        row_count := formed.row_count;
+        bytes := formed.bytes;
+        first_mark := formed.first_mark;
         outcome := CASE WHEN batch_name IS NULL THEN 'nothing' ELSE 'batch' END;
         -- If the cursor's batch is not from this server, ask for another call at once. That call
         -- records that the stream has this server's first batch.
-        has_more := has_more OR cursor_server IS DISTINCT FROM chain.server_since;
+        has_more := formed.has_more OR cursor_server IS DISTINCT FROM chain.server_since;
         IF batch_name IS NOT NULL AND chain.target IS NULL THEN
             UPDATE @schema@.pyramid_outbox_streams SET database_id = caller_id, target = new_target WHERE stream = stream_name;
         END IF;
@@ -254,6 +273,16 @@ BEGIN
     END IF;
 END $$;
 
+-- Returns the fields of the records that the stream's rows with these marks become.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_fields(stream_name text, marks uuid[])
+RETURNS TABLE (place bigint, mark uuid, time_ms bigint, key bytea, value bytea, header_names text[], header_values text[], bytes bigint)
+STABLE LANGUAGE sql AS $$
+    SELECT place, mark, CASE WHEN isfinite(created_at) THEN (date_part('epoch', created_at) * 1000)::bigint ELSE 0 END, key, value,
+        CASE WHEN headers IS NOT NULL THEN ARRAY(SELECT h.key FROM jsonb_each_text(headers) AS h) END,
+        CASE WHEN headers IS NOT NULL THEN ARRAY(SELECT coalesce(h.value, '') FROM jsonb_each_text(headers) AS h) END, bytes
+    FROM @schema@.pyramid_outbox_rows(stream_name, marks)
+$$;
+
 -- Returns the records of a batch in order. Returns no records if the batch was replaced, or if it has
 -- more than `bytes_max` bytes. This is separate from pyramid_outbox_next_batch, so that the stream's
 -- row is not locked while the server sends a large result.
@@ -263,6 +292,8 @@ RETURNS TABLE (mark text, time_ms bigint, key bytea, value bytea, header_names t
 STABLE LANGUAGE plpgsql AS $$
 DECLARE
     batch_number CONSTANT bigint := @schema@.pyramid_outbox_number(stream_name, batch_name);
+    batch_marks CONSTANT uuid[] := (SELECT marks FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = batch_number);
+    ignored CONSTANT text := set_config('pyramid.first_page', @schema@.pyramid_outbox_pages()::text, true);
 BEGIN
     -- If the pusher's node is lost during the result, this session would otherwise keep its snapshot,
     -- and so hold back VACUUM. macOS lacks the option, and would log each attempt to set it.
@@ -270,14 +301,7 @@ BEGIN
         PERFORM set_config('tcp_user_timeout', '10s', true);
     END IF;
     RETURN QUERY
-    SELECT outbox.mark::text, CASE WHEN isfinite(outbox.created_at) THEN (date_part('epoch', outbox.created_at) * 1000)::bigint ELSE 0 END,
-           outbox.key, outbox.value,
-           CASE WHEN outbox.headers IS NOT NULL THEN ARRAY(SELECT h.key FROM jsonb_each_text(outbox.headers) AS h) END,
-           CASE WHEN outbox.headers IS NOT NULL THEN ARRAY(SELECT coalesce(h.value, '') FROM jsonb_each_text(outbox.headers) AS h) END
-    FROM (
-        SELECT *, sum(bytes) OVER () AS total_bytes FROM @schema@.pyramid_outbox_rows(
-            stream_name, (SELECT marks FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = batch_number)
-        )
-    ) AS outbox
+    SELECT outbox.mark::text, outbox.time_ms, outbox.key, outbox.value, outbox.header_names, outbox.header_values
+    FROM (SELECT *, sum(bytes) OVER () AS total_bytes FROM @schema@.pyramid_outbox_fields(stream_name, batch_marks)) AS outbox
     WHERE outbox.total_bytes <= bytes_max ORDER BY outbox.place;
 END $$;

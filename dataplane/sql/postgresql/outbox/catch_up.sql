@@ -9,6 +9,8 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_store_batches(
     OUT known_count integer, OUT lost_count integer
 ) LANGUAGE plpgsql AS $$
 DECLARE
+    drawn_id CONSTANT bigint := @schema@.pyramid_outbox_drawn_id();
+    last @schema@.pyramid_outbox_batches;
     batch record;
     base bigint;
     added_count integer;
@@ -49,6 +51,17 @@ BEGIN
         GET DIAGNOSTICS added_count = ROW_COUNT;
         lost_count := lost_count + added_count;
     END LOOP;
+
+    -- Raise the bound as a new batch would, or each poll would pass all entries that have left the queue here.
+    -- Check that the transactions have ended before reading the queue, so that the read sees their rows.
+    SELECT * INTO last FROM @schema@.pyramid_outbox_last_batch(stream_name) WHERE @schema@.pyramid_outbox_is_settled(settling_xid);
+    IF known_count > 0 AND drawn_id >= greatest(last.last_id, last.settling_id) THEN
+        UPDATE @schema@.pyramid_outbox_batches
+        SET last_id = drawn_id, settling_id = drawn_id, settling_xid = pg_current_xact_id(), id_bound = @schema@.pyramid_outbox_raised_bound(
+            id_bound, (SELECT min(id) FROM @schema@.pyramid_outbox_waiting(stream_name, last.id_bound, 1)), settling_id, true
+        )
+        WHERE stream = stream_name AND number = last.number;
+    END IF;
 
     -- Record the highest number that an earlier server can have appended. That is one above the
     -- cursor's number, because the earlier server's last append may still be in the network.

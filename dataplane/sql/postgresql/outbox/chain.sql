@@ -10,6 +10,7 @@ LANGUAGE plpgsql AS $$
 DECLARE
     this_server CONSTANT text := @schema@.pyramid_outbox_server();
     chain @schema@.pyramid_outbox_streams;
+    ignored text;
 BEGIN
     -- At a higher isolation level, the caller would not see the changes of the lock's previous holder.
     IF current_setting('transaction_isolation') <> 'read committed' THEN
@@ -17,8 +18,8 @@ BEGIN
     END IF;
     -- The lock below writes WAL, so the commit waits until all that this transaction has seen is durable, on the
     -- synchronous standby too. No setting of the role may weaken that, or hide the warning of a cancelled wait.
-    PERFORM set_config('client_min_messages', 'warning', true),
-        set_config('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true);
+    ignored := set_config('client_min_messages', 'warning', true)
+        || set_config('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true);
     LOOP
         SELECT * INTO chain FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name FOR UPDATE;
         EXIT WHEN FOUND;
@@ -48,7 +49,7 @@ END $$;
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_number(stream_name text, batch_name text) RETURNS bigint
 STABLE LANGUAGE plpgsql AS $$
 DECLARE
-    prefix bigint := substring(batch_name FROM '^([0-9]{1,18}):');
+    prefix bigint := CASE WHEN batch_name COLLATE "C" ~ '^[0-9]{1,18}[:]' THEN split_part(batch_name, ':', 1) END;
 BEGIN
     IF batch_name = '' THEN
         SELECT start_number INTO prefix FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name;
@@ -61,6 +62,26 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_last_batch(stream_name text) 
 STABLE LANGUAGE sql AS $$
     SELECT * FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name ORDER BY number DESC LIMIT 1
 $$;
+
+-- Returns the number of the last batch that is known to be archived. The archived batches are the start of the
+-- chain, and millions of other batches can follow after a restore or an outage, so the function bisects.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_last_archived(stream_name text) RETURNS bigint STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    low bigint;
+    high bigint;
+    middle bigint;
+BEGIN
+    SELECT number_bound, number INTO low, high FROM @schema@.pyramid_outbox_last_batch(stream_name);
+    WHILE low < high LOOP
+        middle := (low + high + 1) / 2;
+        IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = middle AND archived_at IS NULL) THEN
+            high := middle - 1;
+        ELSE
+            low := middle;
+        END IF;
+    END LOOP;
+    RETURN low;
+END $$;
 
 -- Returns the first `count_max` rows of the queue from `id_bound` on, and the first `count_max`
 -- untracked rows.
@@ -76,6 +97,22 @@ $$;
 -- future, that row was copied from another server, whose transactions do not matter here.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_is_settled(xid xid8) RETURNS boolean STABLE LANGUAGE sql AS $$
     SELECT xid < pg_snapshot_xmin(pg_current_snapshot()) OR xid >= pg_snapshot_xmax(pg_current_snapshot())
+$$;
+
+-- Returns the last value that the sequence had before this transaction got its id. Only older transactions
+-- can have drawn an id up to that value. Call the function before the transaction's first write.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_drawn_id() RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN coalesce(
+        nullif(current_setting('pyramid.drawn_id', true), ''),
+        set_config('pyramid.drawn_id', coalesce(pg_sequence_last_value('@schema@.pyramid_outbox_id_seq'), 0)::text, true)
+    )::bigint;
+END $$;
+
+-- Returns the highest id_bound that hides no row. `first_id` is the id of the first waiting row, or NULL.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_raised_bound(id_bound bigint, first_id bigint, settling_id bigint, is_settled boolean)
+RETURNS bigint IMMUTABLE LANGUAGE sql AS $$
+    SELECT greatest(id_bound, least(first_id, CASE WHEN is_settled THEN settling_id + 1 ELSE id_bound END))
 $$;
 
 -- Returns the stream's rows that have these marks. `place` is the index of a row's mark in `marks`.

@@ -5,7 +5,8 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_expire(stream_name text, arch
 LANGUAGE plpgsql AS $$
 DECLARE
     batches_max CONSTANT integer := 1000;
-    rows_max CONSTANT integer := 5000;
+    -- New rows wait while this call runs. A batch has at most this many rows.
+    rows_max CONSTANT integer := 1000;
     -- A scan for the oldest batch passes at most this many deleted batches.
     bound_lag_max CONSTANT integer := 100;
     due_before CONSTANT timestamptz := now() - (@schema@.pyramid_outbox_check()).retention;
@@ -25,9 +26,7 @@ BEGIN
     SELECT * INTO last FROM @schema@.pyramid_outbox_last_batch(stream_name);
     SELECT number INTO oldest FROM @schema@.pyramid_outbox_batches
     WHERE stream = stream_name AND number >= last.number_bound ORDER BY number LIMIT 1;
-    SELECT number INTO noted FROM @schema@.pyramid_outbox_batches
-    WHERE stream = stream_name AND number BETWEEN oldest AND archived AND archived_at IS NOT NULL ORDER BY number DESC LIMIT 1;
-    noted := coalesce(noted, oldest - 1);
+    noted := least(@schema@.pyramid_outbox_last_archived(stream_name), archived);
     UPDATE @schema@.pyramid_outbox_batches SET archived_at = now()
     WHERE stream = stream_name AND number > noted AND number <= least(archived, noted + batches_max);
     GET DIAGNOSTICS row_count = ROW_COUNT;
@@ -64,4 +63,20 @@ BEGIN
         SELECT FROM @schema@.pyramid_outbox_batches
         WHERE stream = stream_name AND number = expired + 1 AND number <= archived AND archived_at <= due_before
     );
+END $$;
+
+-- Calls pyramid_outbox_expire for the streams, which must be sorted. After some work, the remaining streams are left
+-- for the next call. The last row has no `place`. Its `has_more` says whether streams were left.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_expire_streams(streams text[], archived_names text[])
+RETURNS TABLE (place integer, row_count bigint, has_more boolean) LANGUAGE plpgsql AS $$
+DECLARE
+    room_rows bigint := 1000;
+BEGIN
+    FOR listed IN 1..cardinality(streams) LOOP
+        EXIT WHEN room_rows <= 0;
+        SELECT listed, * INTO place, row_count, has_more FROM @schema@.pyramid_outbox_expire(streams[listed], archived_names[listed]);
+        room_rows := room_rows - row_count;
+        RETURN NEXT;
+    END LOOP;
+    RETURN QUERY SELECT NULL::integer, NULL::bigint, room_rows <= 0;
 END $$;

@@ -67,13 +67,19 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_check() RETURNS @schema@.pyra
 STABLE LANGUAGE plpgsql AS $$
 DECLARE
     settings @schema@.pyramid_outbox_settings;
+    ignored text;
 BEGIN
+    -- One call can serve many streams, and checks this only once.
+    IF coalesce(current_setting('pyramid.first_page', true), '') = '' THEN
 -- include: check_schema.sql
-    -- A pusher that is connected to a standby cannot send, and could report an idle outbox forever.
-    IF current_setting('transaction_read_only')::boolean THEN
-        RAISE read_only_sql_transaction USING MESSAGE = 'the outbox needs a primary, but this server is read-only';
+        -- A pusher that is connected to a standby cannot send, and could report an idle outbox forever.
+        IF current_setting('transaction_read_only')::boolean THEN
+            RAISE read_only_sql_transaction USING MESSAGE = 'the outbox needs a primary, but this server is read-only';
+        ELSIF NOT @schema@.pyramid_outbox_has_indexes() THEN
+            PERFORM @schema@.pyramid_outbox_check_indexes();
+        END IF;
+        ignored := set_config('pyramid.first_page', @schema@.pyramid_outbox_pages()::text, true);
     END IF;
-    PERFORM @schema@.pyramid_outbox_check_indexes();
     SELECT * INTO settings FROM @schema@.pyramid_outbox_settings WHERE is_only_row;
     IF settings.database_id IS NULL THEN
         PERFORM @schema@.pyramid_outbox_refuse_identity(

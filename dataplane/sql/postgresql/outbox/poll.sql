@@ -99,14 +99,16 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_backlog(
 DECLARE
     counted_rows_max CONSTANT integer := 10000;
     -- If the cursor is unknown, only the archived batches count as sent.
-    sent CONSTANT bigint := coalesce(@schema@.pyramid_outbox_number(stream_name, cursor_value), (
-        SELECT number FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND archived_at IS NOT NULL ORDER BY number DESC LIMIT 1
-    ));
+    sent CONSTANT bigint := coalesce(@schema@.pyramid_outbox_number(stream_name, cursor_value), @schema@.pyramid_outbox_last_archived(stream_name));
     oldest_marks CONSTANT uuid[] := ARRAY(SELECT mark FROM @schema@.pyramid_outbox_waiting(stream_name, id_bound, 1))
         || (SELECT marks[1] FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = sent + 1);
 BEGIN
-    SELECT coalesce(sum(record_count), 0) INTO row_count FROM @schema@.pyramid_outbox_batches
-    WHERE stream = stream_name AND number > sent AND number <= sent + counted_rows_max;
+    -- Each batch has at least one row.
+    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = sent + counted_rows_max) THEN
+        row_count := counted_rows_max;
+    ELSE
+        SELECT coalesce(sum(record_count), 0) INTO row_count FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > sent;
+    END IF;
     IF row_count < counted_rows_max THEN
         row_count := row_count + (SELECT count(*) FROM @schema@.pyramid_outbox_waiting(stream_name, id_bound, counted_rows_max));
     END IF;

@@ -12,10 +12,7 @@ BEGIN
     UPDATE @schema@.pyramid_outbox_streams
     SET database_id = coalesce(database_id, settings.database_id), target = new_target, has_had_cursor = false,
         replaced_cluster_id = nullif(split_part(target, '/', 1), split_part(new_target, '/', 1)),
-        start_number = coalesce((
-            SELECT number FROM @schema@.pyramid_outbox_batches
-            WHERE stream = stream_name AND archived_at IS NOT NULL ORDER BY number DESC LIMIT 1
-        ), 0)
+        start_number = coalesce(@schema@.pyramid_outbox_last_archived(stream_name), 0)
     WHERE stream = stream_name AND target IS DISTINCT FROM new_target;
     UPDATE @schema@.pyramid_outbox_streams SET other_server = NULL, inherited_number_max = NULL
     WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE other_server IS NOT NULL);

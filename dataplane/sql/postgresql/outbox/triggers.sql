@@ -47,6 +47,8 @@ BEGIN
     IF (NEW.is_tracked AND NEW.xact_id = pg_current_xact_id() AND NEW.xact_start = now()) IS NOT TRUE THEN
         IF (NOT NEW.is_tracked AND NEW.created_at >= now() AND current_setting('pyramid.new_mark', true) <> '') IS NOT TRUE THEN
             RETURN NULL;
+        ELSIF jsonb_typeof(NEW.headers) <> 'object' THEN
+            RAISE check_violation USING MESSAGE = 'the headers of a row in pyramid_outbox must be a JSON object';
         ELSIF NOT @schema@.pyramid_outbox_track(NEW.ctid) THEN
             RETURN NULL;
         END IF;

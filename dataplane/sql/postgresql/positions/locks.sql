@@ -32,6 +32,7 @@ DECLARE
     deadline_seconds CONSTANT bigint := ceil(extract(epoch FROM clock_timestamp() + timeout));
     setting text;
     existing interval;
+    ignored text;
 BEGIN
     IF timeout_ms IS NULL OR timeout_ms <= 0 THEN
         RAISE invalid_parameter_value USING MESSAGE = 'the ticket has no timeout. Pass it to pyramid_begin unchanged';
@@ -43,15 +44,15 @@ BEGIN
         IF existing = interval '0' OR existing > timeout THEN
             -- A new transaction_timeout does not shorten a timer that is running, so stop that timer first.
             IF setting = 'transaction_timeout' THEN
-                PERFORM set_config(setting, '0', true);
+                ignored := set_config(setting, '0', true);
             END IF;
-            PERFORM set_config(setting, timeout_ms::text, true);
+            ignored := set_config(setting, timeout_ms::text, true);
         END IF;
     END LOOP;
 
     -- Publish this transaction's deadline as the key of a shared lock, which blocks nothing. The key is
     -- "PYRA" followed by the deadline, and pyramid_expire reads it from pg_locks.
-    PERFORM pg_advisory_xact_lock_shared((x'50595241'::bigint << 32) + deadline_seconds);
+    ignored := pg_advisory_xact_lock_shared((x'50595241'::bigint << 32) + deadline_seconds);
 END $$;
 
 -- Ends the session that holds the advisory lock `lock_key`, if the timeout of that session's push has
@@ -115,13 +116,14 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_store_positions(
     cursor text, base text, positions jsonb, OUT matched boolean, OUT stored text
 )
 -- Under SERIALIZABLE, a scan of the whole table would make all shards conflict.
-SET enable_seqscan = off
+SET enable_seqscan = off SET jit = off
 LANGUAGE plpgsql AS $$
 DECLARE
     wait_until CONSTANT timestamptz := clock_timestamp() + current_setting('lock_timeout')::interval;
     new_position CONSTANT text := positions ->> cursor;
     lock_key CONSTANT bigint := hashtextextended(cursor, '@schema@.pyramid_positions'::regclass::bigint);
     may_wait boolean := true;
+    ignored text;
 BEGIN
     IF new_position IS NULL THEN
         RAISE invalid_parameter_value USING MESSAGE = 'the ticket has no position. Pass it to pyramid_begin unchanged';
@@ -155,7 +157,7 @@ BEGIN
     END LOOP;
 
     -- From here on, pyramid_guard refuses a commit until pyramid_finish.
-    PERFORM set_config('pyramid.is_unfinished', 'on', true), set_config('pyramid.requeued_at', '', true);
+    ignored := set_config('pyramid.is_unfinished', 'on', true) || set_config('pyramid.requeued_at', '', true);
 
     -- The position may have changed since the read above, so only this conditional write decides
     -- whether the push matches.

@@ -15,19 +15,20 @@ PERFORM @schema@.pyramid_create_table('pyramid_positions', $table$(
 CREATE OR REPLACE FUNCTION @schema@.pyramid_push_begin(ticket text) RETURNS boolean
 LANGUAGE plpgsql AS $$
 DECLARE
-    needed_revision CONSTANT integer := substring(ticket FROM '^([0-9]{1,9})[.]');
+    needed_revision CONSTANT integer := CASE WHEN ticket COLLATE "C" ~ '^[0-9]{1,9}[.]' THEN split_part(ticket, '.', 1) END;
     push jsonb;
     is_test boolean;
     matched boolean := false;
     positions jsonb;
     result record;
+    ignored text;  -- An assignment costs a fraction of a PERFORM.
     outcome text := 'outdated';
 BEGIN
     IF needed_revision IS NULL THEN
         RAISE invalid_parameter_value USING MESSAGE =
             'pyramid_begin needs the ticket of the push, which is the HTTP header Pyramid-Ticket or the gRPC field ticket';
     END IF;
-    IF needed_revision <= @schema@.pyramid_revision() THEN
+    IF needed_revision <= @revision@ THEN
         push := convert_from(decode(split_part(ticket, '.', 2), 'base64'), 'UTF8');
     END IF;
     is_test := coalesce((push ->> 'is_test')::boolean, false);
@@ -50,7 +51,7 @@ BEGIN
     END IF;
 
     IF push IS NOT NULL THEN
-        PERFORM @schema@.pyramid_limit_transaction((push ->> 'timeout_ms')::bigint);
+        ignored := @schema@.pyramid_limit_transaction((push ->> 'timeout_ms')::bigint);
         -- Only a split has several positions, and a query costs more than an expression.
         IF push -> 'positions' = jsonb_build_object(concat(push ->> 'next'), jsonb_build_array(push -> 'cursor')) THEN
             positions := jsonb_build_object((push ->> 'prefix') || (push ->> 'cursor'), push -> 'next');
@@ -64,12 +65,12 @@ BEGIN
     END IF;
 
     -- A rollback, also to a savepoint, undoes these settings together with the position.
-    PERFORM set_config('pyramid.outcome', outcome, true),
-            set_config('pyramid.matched_push', CASE WHEN matched THEN push::text ELSE '' END, true),
-            set_config('pyramid.begun_at', timestamptz_send(statement_timestamp())::text, true),
-            set_config('pyramid.begun_in', '@schema@', true),
-            set_config('pyramid.accepted_offset', '', true),
-            set_config('pyramid.must_not_write', CASE WHEN matched OR is_test THEN 'off' ELSE 'on' END, true);
+    ignored := set_config('pyramid.outcome', outcome, true)
+        || set_config('pyramid.matched_push', CASE WHEN matched THEN push::text ELSE '' END, true)
+        || set_config('pyramid.begun_at', timestamptz_send(statement_timestamp())::text, true)
+        || set_config('pyramid.begun_in', '@schema@', true)
+        || set_config('pyramid.accepted_offset', '', true)
+        || set_config('pyramid.must_not_write', CASE WHEN matched OR is_test THEN 'off' ELSE 'on' END, true);
     -- Make the transaction read-only, so that a handler that ignores the result cannot apply the
     -- records twice. A test ticket is exempt, because the test continues in the same transaction.
     IF current_setting('pyramid.must_not_write') = 'on' THEN
@@ -87,6 +88,7 @@ DECLARE
     base_offset CONSTANT numeric := CASE WHEN (push ->> 'is_test')::boolean THEN '0' ELSE split_part(push ->> 'base', ':', 3) END;
     accepted_offset CONSTANT text := coalesce(before_offset, next_offset);
     new_position text;
+    ignored text;
 BEGIN
     -- Require that pyramid_begin has run in an earlier statement of this transaction. Under autocommit,
     -- one statement with both calls would commit the position without the records.
@@ -129,6 +131,6 @@ BEGIN
         END IF;
         PERFORM set_config('pyramid.outcome', 'accepted ' || new_position, true);
     END IF;
-    PERFORM set_config('pyramid.is_unfinished', 'off', true), set_config('pyramid.accepted_offset', coalesce(accepted_offset, ''), true);
-    RETURN concat_ws(' ', 'pyramid', @schema@.pyramid_revision(), current_setting('pyramid.outcome'));
+    ignored := set_config('pyramid.is_unfinished', 'off', true) || set_config('pyramid.accepted_offset', coalesce(accepted_offset, ''), true);
+    RETURN concat_ws(' ', 'pyramid', '@revision@', current_setting('pyramid.outcome'));
 END $$;

@@ -3,7 +3,10 @@
 
 use tokio_postgres::SimpleQueryRow;
 
-use super::{INSTALL, array, flag, not_installed, required, statement};
+use super::errors::{INSTALL, not_installed};
+use super::quote::array;
+use super::reply::{flag, optional, required};
+use super::statement;
 use crate::problem::Problem;
 
 /// Lists the schemas that have an outbox, in the order of the path in the setting `pyramid.schemas`.
@@ -14,13 +17,16 @@ const FIND: &str = "\
         proowner = datdba OR pg_has_role(proowner, r.oid, 'MEMBER') \
             OR NOT (rolsuper OR is_open_to_all) AND pg_has_role(proowner, 'USAGE') AS has_trusted_owner, \
         is_open_to_all, \
+        (SELECT substring(prosrc FROM '^SELECT ([0-9]{1,9})$') FROM pg_proc p \
+            WHERE p.pronamespace = n.oid AND p.proname = 'pyramid_revision' AND p.pronargs = 0) AS revision, \
         EXISTS (SELECT FROM pg_class c WHERE relnamespace = n.oid AND relname = 'pyramid_outbox' \
             AND has_table_privilege(c.oid, 'DELETE')) AS is_granted \
     FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace \
     JOIN pg_roles r ON rolname = current_user JOIN pg_database ON datname = current_database(), \
         array_position(current_setting('pyramid.schemas')::name[], nspname) AS place, \
         has_schema_privilege('public', n.oid, 'CREATE') AS is_open_to_all \
-    WHERE proname = 'pyramid_outbox_poll' AND oidvectortypes(proargtypes) = 'text[], text[], boolean' \
+    WHERE proname = 'pyramid_outbox_poll' AND proargtypes[0] = 'text[]'::regtype AND proargtypes[1] = 'text[]'::regtype \
+        AND proargtypes[2] = 'bool'::regtype AND pronargs = 3 \
     ORDER BY place, has_trusted_owner DESC, nspname LIMIT 12";
 
 /// The number of other outboxes whose rows a pusher counts. [`FIND`] returns one further outbox, so
@@ -69,6 +75,8 @@ pub(super) struct Candidate {
     is_on_path: bool,
     /// Whether the pusher's role may delete from the schema's `pyramid_outbox`.
     is_granted: bool,
+    /// The revision of the SQL. It is read from the catalog, so that no function of a stranger runs.
+    pub(super) revision: Option<u32>,
 }
 
 impl Candidate {
@@ -104,6 +112,7 @@ impl Candidate {
             trust,
             is_on_path: flag(row, "is_on_path")?,
             is_granted: flag(row, "is_granted")?,
+            revision: optional(row, "revision")?,
         })
     }
 }
@@ -183,6 +192,7 @@ mod tests {
             trust: *trust,
             is_on_path: *is_on_path,
             is_granted: true,
+            revision: None,
         };
         candidates.iter().enumerate().map(candidate).collect()
     }

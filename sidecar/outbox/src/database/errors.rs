@@ -1,0 +1,35 @@
+//! The problems of a database that lacks the SQL that this pusher needs.
+
+use pyramid_sql::REVISION;
+use pyramid_telemetry::terminal::shell_quote;
+
+use crate::problem::{NOT_INSTALLED, Problem};
+
+pub(super) const INSTALL: &str =
+    "apply the output of `pyramid sql postgresql`, unless a dump is still being loaded";
+
+/// Returns the problem of an outbox whose SQL has the older revision `installed`.
+pub(super) fn outdated(schema: &str, installed: u32) -> Problem {
+    let select_schema = format!("SET LOCAL search_path = {schema}");
+    not_installed(&format!(
+        "the database has revision {installed} of Pyramid's SQL, but this pusher needs revision \
+         {REVISION}; with the CLI of version {}, run command 1, or see \
+         docs/guides/upgrade.md#upgrade-the-sql",
+        env!("CARGO_PKG_VERSION")
+    ))
+    .with_commands([format!(
+        "pyramid sql postgresql | psql --set ON_ERROR_STOP=1 --single-transaction --command {} \
+         --file - \"$DATABASE_URL\"",
+        shell_quote(&select_schema)
+    )])
+}
+
+pub(super) fn not_installed(message: &str) -> Problem {
+    Problem::new(NOT_INSTALLED, message)
+}
+
+pub(super) fn unexpected(column: &str) -> Problem {
+    not_installed(&format!(
+        "the outbox has returned an unexpected column {column}; {INSTALL}"
+    ))
+}
