@@ -198,14 +198,18 @@ fn last_header<'a>(record: &'a Record, name: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::sync::LazyLock;
+
     use pyramid_protocol::limits::{
         APPEND_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, RECORD_BYTES_MAX, RESERVED_HEADER_PREFIX,
         STREAM_NAME_BYTES_MAX,
     };
     use pyramid_protocol::records;
+    use pyramid_sql::{Database, migration};
 
     use super::*;
-    use crate::SQL;
+
+    static SQL: LazyLock<String> = LazyLock::new(|| migration(Database::Postgresql));
 
     pub(crate) fn uuid(number: usize) -> String {
         format!("00000000-0000-0000-0000-{number:012}")
