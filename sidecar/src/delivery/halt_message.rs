@@ -54,7 +54,7 @@ pub(crate) fn halt_message(
 
 /// The application's text may quote a record. It must neither control a terminal, nor pass for one of
 /// the commands in backticks, which the console offers to copy.
-fn as_quotation(text: &str) -> String {
+pub(crate) fn as_quotation(text: &str) -> String {
     text.replace(char::is_control, " ").replace('`', "'")
 }
 

@@ -7,7 +7,7 @@ use super::{Delivery, Phase};
 use crate::application::PushFailure;
 use crate::delivery::action::{Effect, Inputs};
 use crate::delivery::halt::{HaltContext, HaltReason};
-use crate::delivery::halt_message::{failing_record_message, halt_message};
+use crate::delivery::halt_message::{as_quotation, failing_record_message, halt_message};
 use crate::delivery::settings::retry_hash;
 use crate::health::has_caught_up;
 use crate::read::buffer::{PushContent, ReadBuffer};
@@ -86,7 +86,7 @@ impl Delivery {
                 // A halt matters more than a later error, unless the handler has caused it. That
                 // handler may have been replaced by one that fails in another way.
                 if let (HaltReason::Shards(_), Some(error)) = (&halt.reason, &halt.later_error) {
-                    message = format!("{message}; since then: {error}");
+                    message = format!("{message}; since then: {}", as_quotation(error));
                 }
                 (halt.reason.state(), message)
             }
