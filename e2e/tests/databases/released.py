@@ -179,7 +179,7 @@ class Scenario(TestCase):
         """The shop places orders during the block. A failed transaction fails the test."""
         stop = threading.Event()
         with ThreadPoolExecutor(1) as threads:
-            self.load = threads.submit(self.place_orders, lambda _: stop.wait(0.02))
+            self.load = threads.submit(self.place_orders, lambda _: stop.wait(0.05))
             try:
                 self.wait_for_orders()
                 yield

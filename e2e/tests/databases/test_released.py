@@ -22,6 +22,8 @@ def rows_of(db):
 
 
 class StoredByTheRelease(Scenario):
+    """The first test runs the pushers and the handler with the grants of the pages, and the others with those of the SQL's header."""
+
     def setUp(self):
         super().setUp()
         self.restore()
@@ -36,10 +38,7 @@ class StoredByTheRelease(Scenario):
             self.assertEqual(positions_of(self.billing), positions, "the upgrade has changed the positions")
             self.wait_for_orders()
             self.start_writer()
-            pushers = self.start_pushers(ROLES_OF_PAGES)
-            self.wait_for_progress()
-            self.stop(*pushers)
-            self.start_pushers(ROLES_OF_HEADER)
+            self.start_pushers(ROLES_OF_PAGES)
             self.wait_for_progress()
         self.assert_exact()
         self.assertEqual(len(self.applied_offsets()), SHARDS)

@@ -8,7 +8,7 @@ from harness import ROOT, ticket
 from outbox import DatabaseTest
 from released import RELEASED_SQL
 
-REVISION = re.compile(r"(?<=own_revision CONSTANT integer := )\d+")
+REVISION = re.compile(r"(?<=own_revision CONSTANT integer := )\d+|(?<=pyramid_revision\(\) RETURNS integer STABLE LANGUAGE sql AS 'SELECT )\d+")
 # The functions and columns of a database, each with the name by which it can be promised.
 INTERFACE = """
     SELECT proname::text, format('(%s) %s', pg_get_function_arguments(oid), pg_get_function_result(oid)) FROM pg_proc
@@ -40,7 +40,8 @@ def definitions(db):
 
 
 def has_waiting_session(db):
-    return db.query("SELECT 1 FROM pg_locks WHERE NOT granted")
+    """A migration waits either for a lock, or until its next attempt to get one."""
+    return db.query("SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' OR wait_event = 'PgSleep'")
 
 
 class Revisions(DatabaseTest):
@@ -69,17 +70,17 @@ class Revisions(DatabaseTest):
         for old_sql, new_sql in [(RELEASED_SQL, self.current), (self.current, self.later)]:
             expected = definitions(self.database_with(new_sql, f"new_{revision_of(new_sql)}"))
             for isolation in ["READ COMMITTED", "REPEATABLE READ"]:
-                db = self.database_with(old_sql, f"{isolation.split()[0].lower()}_{revision_of(old_sql)}")
+                db = self.database_with(RELEASED_SQL, f"{isolation.split()[0].lower()}_{revision_of(old_sql)}")
                 with ThreadPoolExecutor(1) as threads, db.connect() as old, db.connect() as new:
                     # The old connection has a snapshot and a cached function from before the upgrade.
                     old.execute(f"BEGIN ISOLATION LEVEL {isolation}; SELECT pyramid_revision() FROM pg_class, pg_namespace LIMIT 1")
                     with new.transaction():
                         new.execute(new_sql)
                         waiting = threads.submit(old.execute, old_sql)
-                        # A migration that finds its own revision installed need not wait.
-                        self.until("the old migration waits", lambda db=db, waiting=waiting: waiting.done() or has_waiting_session(db))
+                        self.until("the old migration waits", lambda db=db: has_waiting_session(db))
                     waiting.result()
                     old.execute("COMMIT")
+                db.run_script(old_sql)
                 self.assertEqual(definitions(db), expected)
                 self.assertEqual(db.value("SELECT pyramid_revision()"), revision_of(new_sql))
 
