@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests the installation of Pyramid in the current context of kubectl. See
-# docs/guides/run-an-acceptance-test.md. It needs no other file, and must work with the bash 3.2 and
-# the BSD tools of macOS.
+# docs/guides/production-checklist.md#run-an-acceptance-test. It needs no other file, and must work
+# with the bash 3.2 and the BSD tools of macOS.
 #
 # A run consists of rounds, and a round of two steps. In each step, a new producer Pod appends
 # numbered orders, and `orders check` must then find exactly those in the consumer's database.
