@@ -25,8 +25,8 @@ DECLARE
     own_revision CONSTANT integer := @revision@;
     own_schema CONSTANT text := pg_catalog.quote_ident(pg_catalog.current_schema());
     -- Matches the names of Pyramid's tables and functions. The application's own may start with pyramid_ too.
-    own_names CONSTANT text := '^pyramid_((outbox|positions|push|schema)(_.*)*|publish|begin|finish|test_ticket|revision|grant|guard'
-        '|expire|may_wait|limit_transaction|store_positions|end_shared_session)$';
+    own_names CONSTANT text := '^pyramid_(outbox(_.*)*|positions(_pkey)*|publish|begin|finish|test_ticket|revision|grant|guard'
+        '|push_(begin|finish)|schema_(twins|refuse_twin|grant)|expire|may_wait|limit_transaction|store_positions|end_shared_session)$';
     search_path CONSTANT text := pg_catalog.current_setting('search_path');
     installed_revision integer;
     other_table record;
