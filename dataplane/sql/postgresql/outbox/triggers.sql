@@ -42,10 +42,10 @@ BEGIN
         RAISE insufficient_privilege USING MESSAGE =
             'pyramid_outbox_order is only for @schema@.pyramid_outbox. If that schema was renamed, apply `pyramid sql postgresql` again';
     END IF;
-    -- Ignore a row that a dump or logical replication has copied, because the queue is copied too. An
-    -- untracked row is new if its mark is the column's default, as after a plain INSERT.
+    -- Ignore a row that was copied, as from a dump, because the queue is copied too. A new row is untracked
+    -- if it comes from a plain INSERT.
     IF (NEW.is_tracked AND NEW.xact_id = pg_current_xact_id() AND NEW.xact_start = now()) IS NOT TRUE THEN
-        IF (NOT NEW.is_tracked AND NEW.created_at >= now() AND current_setting('pyramid.new_mark', true) <> '') IS NOT TRUE THEN
+        IF NEW.is_tracked OR NEW.created_at < now() THEN
             RETURN NULL;
         ELSIF jsonb_typeof(NEW.headers) <> 'object' THEN
             RAISE check_violation USING MESSAGE = 'the headers of a row in pyramid_outbox must be a JSON object';
@@ -105,10 +105,12 @@ DECLARE
     existing CONSTANT name[] := ARRAY(SELECT tgname FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_outbox'::regclass);
     disabled name;
 BEGIN
-    -- This trigger has no WHEN, because PostgreSQL would parse it again for each INSERT.
+    -- PostgreSQL parses a WHEN again for each INSERT, so this one only checks that the transaction has drawn a mark.
+    -- That keeps logical replication out, which may not queue a deferred trigger from version 16 on.
     IF 'pyramid_outbox_order' <> ALL (existing) THEN
         CREATE CONSTRAINT TRIGGER pyramid_outbox_order AFTER INSERT ON @schema@.pyramid_outbox
-            DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION @schema@.pyramid_outbox_order();
+            DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+            WHEN (current_setting('pyramid.new_mark', true) <> '') EXECUTE FUNCTION @schema@.pyramid_outbox_order();
     END IF;
     IF 'pyramid_outbox_move' <> ALL (existing) THEN
         CREATE TRIGGER pyramid_outbox_move BEFORE UPDATE OF stream ON @schema@.pyramid_outbox FOR EACH ROW
