@@ -10,8 +10,7 @@ pub const REVISION: u32 = 2;
 pub fn upgrade_advice(installed: u32) -> String {
     format!(
         "the database has revision {installed} of Pyramid's SQL, but this pusher needs revision \
-         {REVISION}; with the CLI of version {}, run `pyramid sql postgresql | psql --set \
-         ON_ERROR_STOP=1 \"$DATABASE_URL\"`, or see docs/guides/upgrade.md#upgrade-the-sql",
-        env!("CARGO_PKG_VERSION")
+         {REVISION}; with the pusher's own release of the CLI, run `pyramid sql postgresql | psql --set \
+         ON_ERROR_STOP=1 \"$DATABASE_URL\"`, or see docs/guides/upgrade.md#upgrade-the-sql"
     )
 }

@@ -13,9 +13,8 @@ pub(super) fn outdated(schema: &str, installed: u32) -> Problem {
     let select_schema = format!("SET LOCAL search_path = {schema}");
     not_installed(&format!(
         "the database has revision {installed} of Pyramid's SQL, but this pusher needs revision \
-         {REVISION}; with the CLI of version {}, run command 1, or see \
-         docs/guides/upgrade.md#upgrade-the-sql",
-        env!("CARGO_PKG_VERSION")
+         {REVISION}; with the pusher's own release of the CLI, run command 1, or see \
+         docs/guides/upgrade.md#upgrade-the-sql"
     ))
     .with_commands([format!(
         "pyramid sql postgresql | psql --set ON_ERROR_STOP=1 --single-transaction --command {} \
