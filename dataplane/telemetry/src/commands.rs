@@ -63,6 +63,6 @@ mod tests {
         let text =
             format!("it's halted; run `{first}`, or `pyramid verify`, not `ls` or `pyramid a");
         let found: Vec<_> = in_backticks(&text).collect();
-        assert_eq!(found, [&first, "pyramid verify"]);
+        assert_eq!(found, [first.as_str(), "pyramid verify"]);
     }
 }

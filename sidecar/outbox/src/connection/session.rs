@@ -96,7 +96,7 @@ impl Link {
         config: &Config,
         connector: MakeRustlsConnect,
     ) -> Result<Self, tokio_postgres::Error> {
-        let (client, mut connection) = config.connect(connector).await?;
+        let (client, mut connection) = Box::pin(config.connect(connector)).await?;
         let is_wait_cancelled = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_wait_cancelled);
         let mut driver = JoinSet::new();
