@@ -53,7 +53,7 @@ BEGIN
         ('json', $$pg_catalog.convert_to(value::pg_catalog.text, 'UTF8')$$),
         ('jsonb', $$pg_catalog.convert_to(value::pg_catalog.text, 'UTF8')$$),
         -- 92 is the backslash, with which the text of a bytea starts.
-        ('text', $$pg_catalog.convert_to(CASE WHEN pg_catalog.ascii(value) OPERATOR(pg_catalog.=) 92
+        ('text', $$pg_catalog.convert_to(CASE WHEN pg_catalog.starts_with(value COLLATE pg_catalog."C", pg_catalog.chr(92))
             THEN @schema@.pyramid_outbox_refuse_hex('value'::pg_catalog.text, value) ELSE value END, 'UTF8')$$)
     ) AS overloads (type, bytes) LOOP
         EXECUTE replace(replace($template$
@@ -75,7 +75,7 @@ END $$
 
     -- Without these overloads, PostgreSQL would report a missing value as an ambiguous call. It converts
     -- every number to float8, and every date to timestamptz.
-    FOREACH key_type IN ARRAY '{text,json,jsonb,bytea,uuid,float8,timestamptz}'::text[] LOOP
+    FOREACH key_type IN ARRAY '{text,json,jsonb,bytea,uuid,boolean,float8,timestamptz}'::text[] LOOP
         EXECUTE replace($template$
 CREATE OR REPLACE FUNCTION @schema@.pyramid_publish(stream text, key @type@) RETURNS uuid LANGUAGE plpgsql AS $$
 BEGIN

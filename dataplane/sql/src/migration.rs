@@ -9,7 +9,7 @@ pub enum Database {
     Postgresql,
     /// MySQL or MariaDB.
     Mysql,
-    /// SQLite.
+    /// `SQLite`.
     Sqlite,
 }
 

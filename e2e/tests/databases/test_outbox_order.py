@@ -112,6 +112,24 @@ class Triggers(OrderTest):
         self.assert_stream("kept")
         self.assert_stream("moved", stream="payments")
 
+    def test_rows_that_change_before_their_commit(self):
+        with self.db.connect(autocommit=False) as connection:
+            connection.execute("SELECT pyramid_publish('typo', value => value) FROM unnest('{deleted,tea,milk}'::text[]) AS value")
+            connection.execute("DELETE FROM pyramid_outbox WHERE value = 'deleted'; UPDATE pyramid_outbox SET stream = 'orders'")
+        self.send()
+        self.assert_stream("tea", "milk")
+        self.assertEqual(self.db.query("SELECT stream FROM pyramid_outbox_queue"), [])
+
+    def test_old_snapshot_does_not_trust_a_disabled_trigger(self):
+        self.send("first")
+        with self.db.connect() as connection:
+            connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+            self.db.query("ALTER TABLE pyramid_outbox DISABLE TRIGGER USER")
+            connection.execute(PUBLISH, ["tea"])
+            connection.execute("COMMIT")
+        self.send()
+        self.assert_stream("first", "tea")
+
     def test_restored_rows_are_neither_repeated_nor_reordered(self):
         self.send("sent")
         expected = ["sent"]

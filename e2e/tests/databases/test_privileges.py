@@ -47,7 +47,7 @@ class DefaultPrivileges(TestCase):
 
         [advice] = [message for message, _ in warnings if "Report" in message]
         self.db.query(re.search(r"SELECT .*\)", advice)[0])
-        self.assertEqual(privileges_of(self.db, "Report's")["pyramid_positions"], ["INSERT", "SELECT", "UPDATE"])
+        self.assertEqual(privileges_of(self.db, "Report's"), {"pyramid_outbox": ["INSERT"]})
 
     def test_upgrade_revokes_once_and_only_from_the_api(self):
         self.db.run_script(RELEASED_SQL)

@@ -42,6 +42,15 @@ class Spelling(DatabaseTest):
                 self.assertEqual({key: self.stored(connection, f"{key}, 'tea'")[0] for key in KEYS}, KEYS)
                 self.assertEqual(connection.execute(SETTINGS).fetchall(), before)
 
+    def test_text_is_utf8_in_every_encoding_of_the_database(self):
+        for encoding, text in [("EUC_JP", "日本"), ("LATIN1", "été"), ("SQL_ASCII", "été")]:
+            name = encoding.lower()
+            self.server.admin.query(f"CREATE DATABASE {name} OWNER app ENCODING {encoding} LOCALE 'C' TEMPLATE template0")
+            with psycopg.connect(self.db.url, dbname=name, client_encoding="UTF8") as connection:
+                connection.execute(self.pyramid("sql", "postgresql"))
+                connection.execute("SELECT pyramid_publish('orders', %s::text, %s::text, jsonb_build_object(%s::text, 'b'))", [text] * 3)
+                self.assertEqual(connection.execute("SELECT key, value FROM pyramid_outbox").fetchall(), [(text.encode(), text.encode())])
+
     def test_bytes_never_become_hexadecimal_text(self):
         with self.db.connect() as connection:
             for arguments in [r"value => '\x7b7d'", r"value => '\x'", r"'\x4A', 'tea'", r"'\x41'::varchar, 'tea'::bytea", r"'\x41'::name, '1'::json"]:
@@ -56,7 +65,7 @@ class Spelling(DatabaseTest):
 
     def test_call_without_a_value_says_so(self):
         for argument in ["'tea'", "'tea'::varchar", "'{}'::json", "'{}'::jsonb", "'tea'::bytea", "gen_random_uuid()", "17", "17::bigint", "1.5",
-                         "current_date", "key => 17"]:
+                         "current_date", "true", "key => 17"]:
             with self.subTest(argument), self.assertRaisesRegex(psycopg.errors.InvalidParameterValue, "the value is missing"):
                 self.db.query(f"SELECT pyramid_publish('orders', {argument})")
 
@@ -73,6 +82,7 @@ class Spelling(DatabaseTest):
 
     def test_transaction_keeps_its_lastval_and_sees_its_rows(self):
         self.db.query("CREATE TABLE orders (id serial)")
+        self.db.run_script("BEGIN; ALTER TABLE pyramid_outbox DISABLE TRIGGER USER; ROLLBACK")
         with self.db.connect(autocommit=False) as connection:
             for number in [1, 2]:
                 connection.execute("INSERT INTO orders DEFAULT VALUES; SELECT pyramid_publish('orders', value => 'tea')")

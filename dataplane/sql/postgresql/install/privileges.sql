@@ -75,9 +75,9 @@ BEGIN
         EXECUTE revoked.statements;
         CONTINUE WHEN revoked.undo IS NULL;
         RAISE WARNING USING
-            MESSAGE = 'Pyramid has revoked the privileges of ' || revoked.role || ' on its tables. If an application needs them, run '
+            MESSAGE = 'Pyramid has revoked the privileges of ' || revoked.role || ' on its tables. If that role must publish, run '
                 || 'SELECT @schema@.pyramid_grant(' || CASE revoked.role WHEN 'PUBLIC' THEN '''ROLE''' ELSE quote_literal(revoked.role_name) END
-                || ', ''publish'', ''send'', ''handle''), with only the purposes that it has',
+                || ', ''publish''); for other purposes, see docs/reference/sql.md#roles',
             DETAIL = 'To restore exactly what was revoked, run: ' || revoked.undo;
     END LOOP;
 

@@ -82,12 +82,17 @@ END $$;
 -- table's lock. Each change of the trigger needs a conflicting lock and discards the plan, so the result
 -- stays valid, and costs the INSERT nothing.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_will_queue() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$
+DECLARE
+    recent_xid CONSTANT bigint := pg_snapshot_xmax(pg_current_snapshot())::text;
 BEGIN
-    -- An old snapshot can show a trigger that was disabled or dropped since, but then with an xmax.
-    RETURN @schema@.pyramid_outbox_has_indexes() AND EXISTS (
-        SELECT FROM pg_trigger
-        WHERE tgrelid = '@schema@.pyramid_outbox'::regclass AND tgname = 'pyramid_outbox_order' AND tgenabled = 'A' AND xmax = 0
-    );
+    -- An old snapshot can show a trigger that was disabled or dropped since, but then its xmax has committed.
+    -- xmax has only the low 32 bits of that transaction's id.
+    RETURN @schema@.pyramid_outbox_has_indexes() AND (
+        SELECT CASE WHEN xmax = 0 THEN true ELSE
+            pg_xact_status((recent_xid + (xmax::text::bigint - recent_xid)::bit(32)::integer)::text::xid8) IS DISTINCT FROM 'committed' END
+        FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_outbox'::regclass AND tgname = 'pyramid_outbox_order' AND tgenabled = 'A'
+        LIMIT 1
+    ) IS TRUE;
 END $$;
 
 -- Inserts a row that is sent even if no trigger fires, in the order of the id that it draws now.
@@ -118,7 +123,7 @@ DECLARE
 BEGIN
     -- Most records are far below every limit, which is much cheaper to see than whether a record is valid.
     IF (
-        length(value) <= 500000 AND length(key_bytes) <= 1000 AND ascii(key) IS DISTINCT FROM 92
+        length(value) <= 500000 AND length(key_bytes) <= 1000 AND starts_with(key COLLATE "C", chr(92)) IS NOT TRUE
         AND octet_length(stream) BETWEEN 1 AND 500 AND stream COLLATE "C" !~ '[^-./0-9A-Z_a-z]'
     ) IS NOT TRUE THEN
         PERFORM @schema@.pyramid_outbox_refuse_hex('key'::text, key) FROM pg_type WHERE oid = key_type AND typcategory = 'S';

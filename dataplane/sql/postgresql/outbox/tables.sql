@@ -11,8 +11,7 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox', $table$(
     stream text COLLATE "C" NOT NULL,
     key bytea NOT NULL DEFAULT '',
     value bytea NOT NULL,
-    -- NULL or an object. PostgreSQL would parse a CHECK again for each INSERT.
-    headers jsonb,
+    headers jsonb CHECK (jsonb_typeof(headers) = 'object'),
     -- The mark identifies a row. It is a UUID of version 7 (RFC 9562), which begins with the time, so
     -- new rows share an index page.
     -- The default also stores the mark in the setting pyramid.new_mark, because a role that only

@@ -47,9 +47,12 @@ BEGIN
     IF (NEW.is_tracked AND NEW.xact_id = pg_current_xact_id() AND NEW.xact_start = now()) IS NOT TRUE THEN
         IF NEW.is_tracked OR NEW.created_at < now() THEN
             RETURN NULL;
-        ELSIF jsonb_typeof(NEW.headers) <> 'object' THEN
-            RAISE check_violation USING MESSAGE = 'the headers of a row in pyramid_outbox must be a JSON object';
         ELSIF NOT @schema@.pyramid_outbox_track(NEW.ctid) THEN
+            RETURN NULL;
+        END IF;
+    ELSIF current_setting('pyramid.has_changed_new_row', true) = 'on' THEN
+        SELECT stream INTO NEW.stream FROM @schema@.pyramid_outbox WHERE mark = NEW.mark AND is_tracked;
+        IF NOT FOUND THEN
             RETURN NULL;
         END IF;
     END IF;
@@ -82,13 +85,14 @@ BEGIN
     END IF;
 
     DELETE FROM @schema@.pyramid_outbox_queue WHERE mark = OLD.mark RETURNING id INTO queued_id;
-    IF TG_OP = 'DELETE' THEN
+    IF NOT FOUND AND OLD.xact_id = pg_current_xact_id() AND OLD.xact_start = now() THEN
+        -- The row joins the queue only at the commit, so pyramid_outbox_order must read it again.
+        PERFORM set_config('pyramid.has_changed_new_row', 'on', true);
+    ELSIF TG_OP = 'DELETE' THEN
         RETURN NULL;
     ELSIF FOUND THEN
         NEW.is_tracked := false;
         NEW.id := queued_id;
-    ELSIF OLD.is_tracked AND OLD.xact_id = pg_current_xact_id() AND OLD.xact_start = now() THEN
-        RAISE integrity_constraint_violation USING MESSAGE = 'commit a new row of the outbox before you change its stream';
     ELSIF OLD.is_tracked AND NOT NEW.is_tracked THEN
         -- The row has lost its id with its place in the queue. It waits before all queued rows, in the order of time.
         NEW.id := (date_part('epoch', OLD.created_at) * 1000000)::bigint - (1::bigint << 62);

@@ -9,8 +9,9 @@ BEGIN
             AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('@schema@.pyramid_outbox') AND attname = 'xact_id');
         BEGIN
             PERFORM set_config('lock_timeout', '300', true);
-            ALTER TABLE @schema@.pyramid_outbox ADD IF NOT EXISTS xact_id xid8, ADD IF NOT EXISTS xact_start timestamptz,
-                DROP CONSTRAINT IF EXISTS pyramid_outbox_headers_check;
+            -- This statement only locks the view, which its readers do before they lock the table.
+            ALTER VIEW IF EXISTS @schema@.pyramid_outbox_unarchived RESET (check_option);
+            ALTER TABLE @schema@.pyramid_outbox ADD IF NOT EXISTS xact_id xid8, ADD IF NOT EXISTS xact_start timestamptz;
             DROP TRIGGER IF EXISTS pyramid_outbox_order ON @schema@.pyramid_outbox_queue;
             DROP TRIGGER IF EXISTS pyramid_outbox_enqueue ON @schema@.pyramid_outbox;
             PERFORM set_config('lock_timeout', lock_timeout, true);
