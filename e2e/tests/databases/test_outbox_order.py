@@ -87,7 +87,11 @@ class Triggers(OrderTest):
                 expected += [f"{table} {verb} {len(expected) + it}" for it in range(2)]
                 self.publish(*expected[-2:])
         # Rails leaves the triggers enabled, but not for replicas.
-        self.admin.run_script("SET session_replication_role = replica; SELECT pyramid_publish('orders', value => 'replica')")
+        expected += ["origin"] * 8  # The session then has a plan from before the change.
+        self.admin.run_script("""
+            SELECT pyramid_publish('orders', value => 'origin') FROM generate_series(1, 8);
+            SET session_replication_role = replica;
+            SELECT pyramid_publish('orders', value => 'replica')""")
         self.db.query("INSERT INTO pyramid_outbox (stream, value, mark) VALUES ('orders', 'own mark', gen_random_uuid())")
         self.db.query("INSERT INTO pyramid_outbox (stream, value) VALUES ('orders', 'inserted')")
         self.send()

@@ -5,6 +5,7 @@ import psycopg
 from fixtures import PostgreSQL, TestCase, program, run
 from harness import ticket
 from outbox import OutboxTest
+from roles import RELEASED_SQL
 
 FIRST = ticket("s:a", None, {"s:a": "7:0:0"})
 SECOND = ticket("s:a", "7:0:0", {"s:a": "7:0:9"})
@@ -67,6 +68,13 @@ class Schemas(TestCase):
         self.assertRegex(response, "accepted 7:0:3$")
         self.assertEqual([self.contents("shop"), self.contents("tenant")], [("7:0:3", 2, 2), (None, 0, 0)])
 
+    def test_upgrade_on_the_default_path_creates_no_second_installation(self):
+        self.db.run_script(f'CREATE SCHEMA "Sales"; SET search_path = "Sales"; {RELEASED_SQL}')
+        self.assertRaisesRegex(RuntimeError, 'first run SET search_path = "Sales"', self.db.migrate)
+        install(self.db, '"Sales"')
+        self.db.migrate()
+        self.assertEqual(self.contents("public"), (None, 0, 0))
+
     def test_partial_finish_in_another_schema_fails(self):
         install(self.db, "tenant")
         self.db.query("INSERT INTO tenant.pyramid_positions VALUES ('s:a', '7:0:9')")
@@ -77,6 +85,7 @@ class Schemas(TestCase):
     def test_renamed_schema_works_after_the_migration(self):
         self.db.query("ALTER SCHEMA shop RENAME TO store")
         self.assert_refused("store")
+        self.assertRaisesRegex(RuntimeError, "first run SET search_path = store", self.db.migrate)
         install(self.db, "store")
         self.handle(f"SELECT store.pyramid_begin('{SECOND}')", "SELECT store.pyramid_publish('orders', value => 'milk')", "SELECT store.pyramid_finish()")
         self.assertEqual(self.contents("store"), ("7:0:9", 2, 2))
@@ -110,6 +119,6 @@ class Sending(OutboxTest):
         self.db.query("SELECT shop.pyramid_publish('orders', value => 'live')")
         pusher = self.start_pusher(url=f"{self.db.url}?sslmode=disable&schema=shop_old")
         self.assertIn("was renamed to shop_old", pusher.wait_error("NOT_INSTALLED"))
-        install(self.db, "shop_old")
+        self.run_command("sh", "-ec", pusher.wait_remedy("NOT_INSTALLED", "pyramid sql postgresql"), env=self.db.environment(), check=True)
         self.wait_for_records(1)
         self.assert_stream("old")

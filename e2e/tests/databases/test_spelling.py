@@ -50,6 +50,8 @@ class Spelling(DatabaseTest):
                 connection.execute(self.pyramid("sql", "postgresql"))
                 connection.execute("SELECT pyramid_publish('orders', %s::text, %s::text, jsonb_build_object(%s::text, 'b'))", [text] * 3)
                 self.assertEqual(connection.execute("SELECT key, value FROM pyramid_outbox").fetchall(), [(text.encode(), text.encode())])
+        with psycopg.connect(self.db.url, dbname="sql_ascii") as connection, self.assertRaises(psycopg.errors.CharacterNotInRepertoire):
+            connection.execute("SELECT pyramid_publish('orders', '', 'tea', jsonb_build_object('name', chr(233)))")
 
     def test_bytes_never_become_hexadecimal_text(self):
         with self.db.connect() as connection:
@@ -82,7 +84,7 @@ class Spelling(DatabaseTest):
 
     def test_transaction_keeps_its_lastval_and_sees_its_rows(self):
         self.db.query("CREATE TABLE orders (id serial)")
-        self.db.run_script("BEGIN; ALTER TABLE pyramid_outbox DISABLE TRIGGER USER; ROLLBACK")
+        self.db.run_script("ALTER TABLE pyramid_outbox ENABLE TRIGGER USER; BEGIN; ALTER TABLE pyramid_outbox DISABLE TRIGGER USER; ROLLBACK")
         with self.db.connect(autocommit=False) as connection:
             for number in [1, 2]:
                 connection.execute("INSERT INTO orders DEFAULT VALUES; SELECT pyramid_publish('orders', value => 'tea')")

@@ -11,6 +11,22 @@ IF FOUND THEN
         || '. Only for another application, run SET search_path = ' || own_schema;
 END IF;
 
+-- The default search_path can miss an installation that is outdated or was renamed. The caller then most
+-- likely means that installation, and a new one could take its place in the application's search_path.
+SELECT quote_ident(nspname) AS schema INTO other_table FROM pg_proc AS poll JOIN pg_namespace ON pg_namespace.oid = pronamespace
+WHERE proname = 'pyramid_outbox_poll' AND pg_has_role(proowner, 'USAGE')
+    AND to_regprocedure(own_schema || '.pyramid_revision()') IS NULL AND current_schema() IN ('public', current_user) AND strpos(search_path, ',') > 0
+    AND (strpos(replace(prosrc, '"', ''), ' ' || replace(nspname, '"', '') || '.pyramid_outbox_check(') = 0 OR NOT EXISTS (
+        SELECT FROM pg_proc WHERE pronamespace = poll.pronamespace AND proname = 'pyramid_revision' AND prosrc = 'SELECT ' || own_revision
+    ))
+ORDER BY nspname;
+IF FOUND THEN
+    RAISE duplicate_table USING MESSAGE =
+        'the schema ' || other_table.schema || ' has another revision of Pyramid''s SQL, or was renamed, but is not on the search_path. '
+        || 'To apply this file there, first run SET search_path = ' || other_table.schema
+        || '. Only for another application, run SET search_path = ' || own_schema;
+END IF;
+
 IF to_regprocedure(own_schema || '.pyramid_revision()') IS NOT NULL THEN
     EXECUTE 'SELECT ' || own_schema || '.pyramid_revision()' INTO installed_revision;
     -- Another migration may have committed while this migration waited for the lock. Above READ

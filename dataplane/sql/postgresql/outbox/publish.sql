@@ -79,8 +79,8 @@ END $$;
 
 -- Returns true only if the trigger pyramid_outbox_order will queue a new row, and no dump is being restored.
 -- Call this function only in an INSERT into pyramid_outbox. IMMUTABLE makes the planner call it, under the
--- table's lock. Each change of the trigger needs a conflicting lock and discards the plan, so the result
--- stays valid, and costs the INSERT nothing.
+-- table's lock. Each change of the trigger needs a conflicting lock and discards the plan. A change of
+-- session_replication_role discards it too. So the result stays valid, and costs the INSERT nothing.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_will_queue() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$
 DECLARE
     recent_xid CONSTANT bigint := pg_snapshot_xmax(pg_current_snapshot())::text;
@@ -90,7 +90,8 @@ BEGIN
     RETURN @schema@.pyramid_outbox_has_indexes() AND (
         SELECT CASE WHEN xmax = 0 THEN true ELSE
             pg_xact_status((recent_xid + (xmax::text::bigint - recent_xid)::bit(32)::integer)::text::xid8) IS DISTINCT FROM 'committed' END
-        FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_outbox'::regclass AND tgname = 'pyramid_outbox_order' AND tgenabled = 'A'
+        FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_outbox'::regclass AND tgname = 'pyramid_outbox_order'
+            AND tgenabled IN ('A', CASE current_setting('session_replication_role') WHEN 'replica' THEN 'R' ELSE 'O' END::"char")
         LIMIT 1
     ) IS TRUE;
 END $$;
@@ -130,7 +131,7 @@ BEGIN
         PERFORM @schema@.pyramid_outbox_check_record(stream, key_bytes, value, headers);
     ELSIF headers IS NOT NULL THEN
         -- 2,000 bytes hold fewer than 253 headers.
-        IF (octet_length(headers::text) <= 2000 AND NOT jsonb_path_match(headers, 'strict $.*.type() != "string" || $.keyvalue().key == ""
+        IF (length(convert_to(headers::text, 'UTF8')) <= 2000 AND NOT jsonb_path_match(headers, 'strict $.*.type() != "string" || $.keyvalue().key == ""
             || $.keyvalue().key starts with "outbox-" || $.keyvalue().key starts with "pyramid."', silent => true)
         ) IS NOT TRUE THEN
             PERFORM @schema@.pyramid_outbox_check_record(stream, key_bytes, value, headers);

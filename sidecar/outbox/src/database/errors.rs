@@ -10,17 +10,28 @@ pub(super) const INSTALL: &str =
 
 /// Returns the problem of an outbox whose SQL has the older revision `installed`.
 pub(super) fn outdated(schema: &str, installed: u32) -> Problem {
-    let select_schema = format!("SET LOCAL search_path = {schema}");
     not_installed(&format!(
         "the database has revision {installed} of Pyramid's SQL, but this pusher needs revision \
          {REVISION}; with the pusher's own release of the CLI, run command 1, or see \
          docs/guides/upgrade.md#upgrade-the-sql"
     ))
-    .with_commands([format!(
+    .with_commands([migration_command(schema)])
+}
+
+/// Returns the problem of an outbox whose schema has got the new name `schema`.
+pub(super) fn renamed(schema: &str) -> Problem {
+    not_installed(&format!(
+        "the outbox's schema was renamed to {schema}; to apply Pyramid's SQL there again, run command 1"
+    ))
+    .with_commands([migration_command(schema)])
+}
+
+fn migration_command(schema: &str) -> String {
+    format!(
         "pyramid sql postgresql | psql --set ON_ERROR_STOP=1 --single-transaction --command {} \
          --file - \"$DATABASE_URL\"",
-        shell_quote(&select_schema)
-    )])
+        shell_quote(&format!("SET LOCAL search_path = {schema}"))
+    )
 }
 
 pub(super) fn not_installed(message: &str) -> Problem {

@@ -17,6 +17,7 @@ const FIND: &str = "\
         proowner = datdba OR pg_has_role(proowner, r.oid, 'MEMBER') \
             OR NOT (rolsuper OR is_open_to_all) AND pg_has_role(proowner, 'USAGE') AS has_trusted_owner, \
         is_open_to_all, \
+        strpos(replace(prosrc, '\"', ''), ' ' || replace(nspname, '\"', '') || '.pyramid_outbox_check(') = 0 AS is_renamed, \
         (SELECT substring(prosrc FROM '^SELECT ([0-9]{1,9})$') FROM pg_proc p \
             WHERE p.pronamespace = n.oid AND p.proname = 'pyramid_revision' AND p.pronargs = 0) AS revision, \
         EXISTS (SELECT FROM pg_class c WHERE relnamespace = n.oid AND relname = 'pyramid_outbox' \
@@ -77,6 +78,8 @@ pub(super) struct Candidate {
     is_granted: bool,
     /// The revision of the SQL. It is read from the catalog, so that no function of a stranger runs.
     pub(super) revision: Option<u32>,
+    /// Whether the text of the functions names another schema.
+    pub(super) is_renamed: bool,
 }
 
 impl Candidate {
@@ -113,6 +116,7 @@ impl Candidate {
             is_on_path: flag(row, "is_on_path")?,
             is_granted: flag(row, "is_granted")?,
             revision: optional(row, "revision")?,
+            is_renamed: flag(row, "is_renamed")?,
         })
     }
 }
@@ -193,6 +197,7 @@ mod tests {
             is_on_path: *is_on_path,
             is_granted: true,
             revision: None,
+            is_renamed: false,
         };
         candidates.iter().enumerate().map(candidate).collect()
     }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
 
-use super::errors::{INSTALL, not_installed, outdated};
+use super::errors::{INSTALL, not_installed, outdated, renamed};
 use super::{schema, statement};
 use crate::connection::{self, Connection, LoginId};
 use crate::problem::Problem;
@@ -85,6 +85,9 @@ impl Session {
             .filter(|it| *it < REVISION)
         {
             return Err(outdated(&schema, revision));
+        }
+        if chosen.is_some_and(|it| it.is_renamed) {
+            return Err(renamed(&schema));
         }
         self.others.retain(|it| it.schema() != schema);
         if schema != self.schema {
