@@ -141,8 +141,8 @@ PERFORM set_config('search_path', search_path, true);
 END IF;
 
 -- The outbox's settings are one row. A logical subscriber gets that row from its source.
-IF NOT current_setting('transaction_read_only')::boolean AND has_table_privilege('pyramid_outbox_settings', 'INSERT')
-    AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'pyramid_outbox_settings'::regclass)
+IF NOT current_setting('transaction_read_only')::boolean AND pg_catalog.has_table_privilege('pyramid_outbox_settings', 'INSERT')
+    AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'pyramid_outbox_settings'::regclass::oid)
 THEN
     IF NOT EXISTS (SELECT FROM pyramid_outbox_settings) THEN
         INSERT INTO pyramid_outbox_settings DEFAULT VALUES ON CONFLICT DO NOTHING;

@@ -13,9 +13,11 @@ END IF;
 
 -- The default search_path can miss an installation that is outdated or was renamed. The caller then most
 -- likely means that installation, and a new one could take its place in the application's search_path.
+PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
 SELECT quote_ident(nspname) AS schema INTO other_table FROM pg_proc AS poll JOIN pg_namespace ON pg_namespace.oid = pronamespace
 WHERE proname = 'pyramid_outbox_poll' AND pg_has_role(proowner, 'USAGE')
-    AND to_regprocedure(own_schema || '.pyramid_revision()') IS NULL AND current_schema() IN ('public', current_user) AND strpos(search_path, ',') > 0
+    AND to_regprocedure(own_schema || '.pyramid_revision()') IS NULL
+    AND own_schema IN ('public', quote_ident(current_user)) AND strpos(search_path, ',') > 0
     AND (strpos(replace(prosrc, '"', ''), ' ' || replace(nspname, '"', '') || '.pyramid_outbox_check(') = 0 OR NOT EXISTS (
         SELECT FROM pg_proc WHERE pronamespace = poll.pronamespace AND proname = 'pyramid_revision' AND prosrc = 'SELECT ' || own_revision
     ))
@@ -26,6 +28,7 @@ IF FOUND THEN
         || 'To apply this file there, first run SET search_path = ' || other_table.schema
         || '. Only for another application, run SET search_path = ' || own_schema;
 END IF;
+PERFORM set_config('search_path', search_path, true);
 
 IF to_regprocedure(own_schema || '.pyramid_revision()') IS NOT NULL THEN
     EXECUTE 'SELECT ' || own_schema || '.pyramid_revision()' INTO installed_revision;
