@@ -4,9 +4,10 @@ import json
 import re
 import shutil
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import httpx
+import psycopg
 
 from fixtures import HOST, PORTS, PgBouncer, PostgreSQL, TestCase
 from harness import RECIPES, ROOT
@@ -17,6 +18,9 @@ TO_CONSUMER = "--subscriptions=totals=http://127.0.0.1:8081/"
 CANNOT_SEND = "the outbox cannot send"
 COMMAND = "command to copy"
 BELOW_BOUND = "rows waited below the bound of the outbox's scans, and are sent late"
+OPEN_CALLS = """
+    SELECT 1 FROM pg_stat_activity
+    WHERE state = 'active' AND query ~ '^SET .*next_batches' AND query_start < %s AND coalesce(wait_event, 'PgSleep') = 'PgSleep'"""
 SAMPLE = re.compile(r'(?m)^pyramid_pusher_outbox_(\w+)\{(.+)\} (\S+)$')
 
 
@@ -50,6 +54,10 @@ class Pusher:
         self.assert_running()
         self.process.kill()
         self.process.wait()
+        # The database finishes the pusher's last call, which may be waiting for a row, and would put that row into a batch.
+        with suppress(psycopg.OperationalError):
+            killed_at = self.test.server.admin.value("SELECT now()")
+            self.test.until("the last call has ended", lambda: not self.test.server.admin.query(OPEN_CALLS, [killed_at]))
 
     def assert_running(self):
         self.test.assertIsNone(self.process.poll(), f"the pusher has exited\n{self.log.read_text()[-3000:]}")

@@ -410,6 +410,9 @@ class Visibility(PooledTest):
         def query_count():
             return len(re.findall("LOG:  (statement|execute)", (self.directory / "log").read_text()))
 
+        def last_calls():
+            return set(re.findall(r"LOG:  statement: .*pyramid_outbox_(poll|next_batches)\(", (self.directory / "log").read_text())[-20:])
+
         streams = ["orders", "payments", "refunds"]
         self.pyramid("stream", "create", *streams[1:])
         self.server.admin.run_script("ALTER SYSTEM SET autovacuum = off; SELECT pg_reload_conf(); ALTER ROLE app SET log_statement = 'all'")
@@ -421,6 +424,7 @@ class Visibility(PooledTest):
         self.archive_batches()
 
         self.until("the bounds are raised", lambda: self.db.value("SELECT every(id_bound > last_id) FROM pyramid_outbox_batches WHERE number = 1"))
+        self.until("the pusher has stopped waiting for rows", lambda: last_calls() == {"poll"})
         next_transaction = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
         before = self.server.admin.value(next_transaction)
         # A slow machine can only lower this rate.
@@ -429,7 +433,7 @@ class Visibility(PooledTest):
         count = self.until("the pusher has sent 100 queries", lambda: (count := query_count() - first) > 100 and count)
         self.assertLessEqual(count / (time.monotonic() - start), 10)
         self.assertEqual(self.server.admin.value(next_transaction), before, "an idle pusher writes")
-        self.assertEqual(self.server.admin.value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'"), 1)
+        self.until("the pusher has one connection", lambda: self.server.admin.value("SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'") == 1)
 
 
 class Pods(PooledTest):

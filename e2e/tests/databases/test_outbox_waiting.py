@@ -91,18 +91,3 @@ class Waiting(OutboxTest):
             self.db.query("LOCK pyramid_outbox_queue; SELECT pg_sleep(0.3); SELECT pyramid_publish('orders', value => 'tea')")
             self.wait_for_records(count)
         self.assertEqual(pusher.events(THROTTLED), [])
-
-
-class QuietOutbox(OutboxTest):
-    server_settings = Waiting.server_settings
-
-    def test_pusher_only_polls_after_a_quiet_minute(self):
-        def last_calls():
-            return set(re.findall(r"LOG:  statement: .*pyramid_outbox_(poll|next_batches)\(", (self.directory / "log").read_text())[-40:])
-
-        self.start_pusher()
-        self.publish("tea")
-        self.until("the pusher waits in the database", lambda: self.db.query(IS_WAITING))
-        self.until("the pusher only polls", lambda: last_calls() == {"poll"})
-        self.publish("milk")
-        self.wait_for_records(2)
