@@ -18,7 +18,7 @@
 --   SELECT pyramid_grant('application', 'publish', 'handle');
 --   SELECT pyramid_grant('pusher', 'send');
 --
--- See docs/reference/sql.md and docs/guides/outbox.md.
+-- See docs/reference/sql.md and docs/guides/outbox.md. The source, with its comments, is in dataplane/sql.
 
 DO $migration$
 DECLARE

@@ -61,14 +61,20 @@ pub fn migration(database: Database) -> String {
     }
 }
 
-/// Replaces each line that includes a part with the text of that part.
+/// Replaces each line that includes a part with the text of that part, without the part's comments.
 fn expand(text: &str) -> String {
     let expand_line = |line: &str| {
         let included = line.trim_end().strip_prefix("-- include: ");
         let part = PARTS.iter().find(|(path, _)| Some(*path) == included);
-        part.map_or_else(|| line.to_owned(), |(_, part)| expand(part))
+        part.map_or_else(|| line.to_owned(), |(_, part)| expand_part(part))
     };
     text.split_inclusive('\n').map(expand_line).collect()
+}
+
+/// With its comments, the migration would not fit into one argument of a program, as for `psql -c`.
+fn expand_part(part: &str) -> String {
+    let is_code = |line: &&str| !line.trim_start().starts_with("--");
+    expand(part).split_inclusive('\n').filter(is_code).collect()
 }
 
 #[cfg(test)]
@@ -79,10 +85,15 @@ mod tests {
     fn migration_has_every_part_and_the_revision() {
         let sql = migration(Database::Postgresql);
         for (path, part) in PARTS {
-            let part = expand(part).replace("@revision@", &REVISION.to_string());
+            let part = expand_part(part).replace("@revision@", &REVISION.to_string());
             assert!(sql.contains(&part), "{path}");
         }
         assert!(!sql.contains("-- include"));
         assert!(sql.contains(&format!("own_revision CONSTANT integer := {REVISION};")));
+    }
+
+    #[test]
+    fn migration_fits_into_one_argument_on_linux() {
+        assert!(migration(Database::Postgresql).len() < 128 << 10);
     }
 }
