@@ -439,7 +439,7 @@ class EarlyCommits(PostgreSQLCase):
             with self.subTest(statements):
                 self.assertRaises(errors.AdminShutdown, self.handle, *statements)
                 self.assertEqual(self.contents(), ({"s:a": "7:0:0"}, 0))
-        self.assertEqual(self.logged().count("two pushes share one transaction"), 5)
+        self.assertEqual(self.logged().count("because two pushes share one transaction"), 5)
 
     def test_test_tickets_share_a_transaction(self):
         def handle(ticket, finish=FINISH):
