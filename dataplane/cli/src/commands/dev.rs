@@ -10,6 +10,7 @@
 //! Shutdown stops the pusher and then the Writer. A second signal exits immediately, which loses no
 //! acknowledged records.
 
+mod console;
 #[cfg(feature = "kubernetes")]
 mod manifests;
 #[cfg(not(feature = "kubernetes"))]
@@ -52,6 +53,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::console::serve_console;
 use self::manifests::Manifests;
 use self::plan::{Delivery, NETWORK_HEADING, Plan, PlanArgs};
 use self::pusher::{DevPusher, Reloader, SharedListener};
@@ -59,8 +61,6 @@ use self::supervisor::{ChildSpec, Supervisor};
 use crate::admin::replicas::ReplicaClients;
 use crate::admin::{AdminConnection, CallerIdentity, grant_to_creator, update_request};
 use crate::certificates::{self, CertificateDirs, DevCertificates};
-use crate::commands::console::{Console, Source};
-use crate::connection::WriterTarget;
 use crate::dev_dir::layout::{self, ListenAddresses, ReplicaInfo};
 use crate::dev_dir::store::{self, SelectedStore};
 use crate::dev_dir::{self, DATA_DIR, DevDir, DevInfo};
@@ -678,24 +678,6 @@ impl<'a> StartupInfo<'a> {
             console,
         }
     }
-}
-
-/// Starts the console, and returns its address.
-async fn serve_console(
-    args: &Args,
-    running: &DevInfo,
-    tasks: &mut JoinSet<anyhow::Result<()>>,
-    stop: &CancellationToken,
-) -> anyhow::Result<String> {
-    let console = Console::bind(0).await.context("start the console")?;
-    let url = console.url();
-    let stop = stop.clone();
-    let source = Source::Writer(Box::new(WriterTarget::for_dev(running.clone())));
-    let data_dir = Some(&args.data_dir).filter(|it| *it != Path::new(DATA_DIR));
-    let flags = Vec::from_iter(data_dir.map(|it| format!("--data-dir={}", it.display())));
-    let serving = Box::pin(console.serve_on_demand(source, flags));
-    tasks.spawn(async move { stop.run_until_cancelled(serving).await.unwrap_or(Ok(())) });
-    Ok(url)
 }
 
 /// The credentials of the in-process components.
