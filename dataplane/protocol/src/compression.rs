@@ -9,12 +9,14 @@
 //! block = header (3: last 1 bit, type 2 bits, size 21 bits) │ body
 //! ```
 
+mod huffman;
+
 use std::ops::Range;
 
 use bytes::{Buf, Bytes};
-use ruzstd::huff0::HuffmanTable;
 use zstd::zstd_safe::{CCtx, CParameter, DCtx, InBuffer, OutBuffer};
 
+use self::huffman::Literals;
 use crate::limits::{APPEND_BYTES_MAX, COMPRESSED_APPEND_BYTES_MIN, FRAME_BYTES_PER_BLOCK_MIN};
 
 /// Higher levels double the CPU time, and do not make JSON smaller.
@@ -40,22 +42,6 @@ const COMPRESSED_LITERALS: u8 = 2;
 const COMPRESSED_BLOCK_LEN: Range<usize> = 3..128 << 10;
 /// A two-byte encoding of "no sequences", which libzstd before 1.5.6 refuses.
 const LONG_ZERO_SEQUENCES: [u8; 2] = [0x80, 0];
-
-/// A frame whose four Huffman streams each have one bit too many. The lines are the headers, the
-/// Huffman table with the lengths of the streams, the streams, and "no sequences".
-const FRAME_WITH_EXTRA_BITS: &[u8] = b"\
-    \x28\xb5\x2f\xfd\x60\0\0\x85\x01\0\x06\x10\x0b\
-    \x80\x10\x09\0\x09\0\x09\0\
-    \0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0\x02\
-    \0";
-
-/// Returns whether libzstd checks where a bit stream ends. A build that did not read
-/// `.cargo/config.toml` would accept frames that other builds cannot decompress.
-#[must_use]
-pub fn is_decoder_strict() -> bool {
-    Frame::parse(Bytes::from_static(FRAME_WITH_EXTRA_BITS))
-        .is_ok_and(|frame| frame.decompress().is_err())
-}
 
 /// A zstd frame with a valid structure. Its content is unchecked until it is decompressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,8 +132,8 @@ impl Frame {
         }
     }
 
-    /// Works like [`Frame::decompress`] for a frame from a client. It also refuses Huffman codes of 12
-    /// bits, which libzstd reads although the format forbids them.
+    /// Works like [`Frame::decompress`] for a frame from a client. It also refuses the [`huffman`]
+    /// codes that only some decoders read.
     ///
     /// # Errors
     ///
@@ -156,15 +142,10 @@ impl Frame {
         let content = self.decompress()?;
         let mut rest = &*self.bytes;
         take_header(&mut rest);
-        while let Some(Block {
-            is_last,
-            huffman_table,
-        }) = take_block(&mut rest)
-        {
-            if let Some(table) = huffman_table {
-                HuffmanTable::new()
-                    .build_decoder(table)
-                    .map_err(|_| Error::Damaged)?;
+        let mut lengths = None;
+        while let Some(Block { is_last, literals }) = take_block(&mut rest) {
+            if let Some(literals) = literals {
+                literals.check(&mut lengths).ok_or(Error::Damaged)?;
             }
             if is_last {
                 break;
@@ -176,8 +157,7 @@ impl Frame {
     /// Returns the content, which takes about 0.7 ms per MiB.
     ///
     /// Only libzstd's streaming decoder limits the output of a block, so it must see the frame in
-    /// two parts. Only its simplest Huffman decoder checks where a bit stream ends, so
-    /// `.cargo/config.toml` disables the others.
+    /// two parts.
     ///
     /// # Errors
     ///
@@ -248,8 +228,8 @@ fn take_header(rest: &mut &[u8]) -> Option<(u64, bool)> {
 
 struct Block<'a> {
     is_last: bool,
-    /// The literals, if they start with a Huffman table.
-    huffman_table: Option<&'a [u8]>,
+    /// The literals, if they are Huffman-coded.
+    literals: Option<Literals<'a>>,
 }
 
 /// Consumes a block.
@@ -258,22 +238,22 @@ fn take_block<'a>(rest: &mut &'a [u8]) -> Option<Block<'a>> {
     let kind = header >> 1 & 0b11;
     let size = usize::try_from(header >> 3).ok()?;
     let body = rest.split_off(..if kind == RLE_BLOCK { 1 } else { size })?;
-    let mut huffman_table = None;
+    let mut literals = None;
     if kind == COMPRESSED_BLOCK {
         let sequences;
-        (huffman_table, sequences) = split_literals(body)?;
+        (literals, sequences) = split_literals(body)?;
         if !COMPRESSED_BLOCK_LEN.contains(&size) || sequences.starts_with(&LONG_ZERO_SEQUENCES) {
             return None;
         }
     }
     Some(Block {
         is_last: header & 1 == 1,
-        huffman_table,
+        literals,
     })
 }
 
-/// Returns the literals of a compressed block if they start with a Huffman table, and its sequences.
-fn split_literals(mut body: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+/// Returns the literals of a compressed block if they are Huffman-coded, and its sequences.
+fn split_literals(body: &[u8]) -> Option<(Option<Literals<'_>>, &[u8])> {
     let kind = body.first()? & 0b11;
     let size_format = body.first()? >> 2 & 0b11;
     // The stored size is the last field of the header (RFC 8878, 3.1.1.3.1.1).
@@ -285,10 +265,18 @@ fn split_literals(mut body: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
         (false, 2) => (4, 18),
         (false, _) => (5, 22),
     };
-    let size = usize::try_from(body.try_get_uint_le(header_len).ok()? >> size_shift).ok()?;
-    let (literals, sequences) =
-        body.split_at_checked(if kind == RLE_LITERALS { 1 } else { size })?;
-    Some(((kind == COMPRESSED_LITERALS).then_some(literals), sequences))
+    let header = body.get(..header_len)?.get_uint_le(header_len);
+    let size = usize::try_from(header >> size_shift).ok()?;
+    let (bytes, sequences) =
+        body.split_at_checked(header_len + if kind == RLE_LITERALS { 1 } else { size })?;
+    let literals = Literals {
+        bytes,
+        header_len,
+        has_table: kind == COMPRESSED_LITERALS,
+        stream_count: if size_format == 0 { 1 } else { 4 },
+        symbol_count: usize::try_from((header % (1 << size_shift)) >> 4).ok()?,
+    };
+    Some(((kind >= COMPRESSED_LITERALS).then_some(literals), sequences))
 }
 
 /// The encoded records of an append, in the form in which the log holds them.

@@ -32,7 +32,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use pyramid_protocol::compression;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::audit::AuditLog;
 use pyramid_runtime::net::{Accept, Connect, Dialer, SystemNetwork, TcpAccept};
@@ -388,8 +387,7 @@ impl Environment {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Settings`] with the flag that needs to be changed, or
-    /// [`Error::LenientDecoder`].
+    /// Returns [`Error::Settings`] with the flag that needs to be changed.
     pub fn open(
         config: &Config,
         writer: SocketAddr,
@@ -397,9 +395,6 @@ impl Environment {
         ops: Option<SocketAddr>,
     ) -> BoxFuture<'_, Result<(Self, Addresses), Error>> {
         Box::pin(async move {
-            if !compression::is_decoder_strict() {
-                return Err(Error::LenientDecoder);
-            }
             open_files::raise_limit();
             let keks = SharedKeks::load(&config.kek_file)
                 .map_err(settings(format!(

@@ -229,17 +229,64 @@ fn frames_that_only_some_decoders_read_are_refused() {
     assert_eq!(content_len(long_code), Err(Error::Damaged));
 }
 
-#[test]
-fn extra_bits_in_a_huffman_stream_are_refused() {
-    assert!(is_decoder_strict());
-    // The highest bit of a stream's last byte marks its end.
-    let exact = FRAME_WITH_EXTRA_BITS
+/// Returns a block of 256 literals whose codes have one bit each. Its streams end in `last_bytes`.
+fn huffman_block(has_table: bool, last_bytes: &[&[u8]]) -> Vec<u8> {
+    let full_len = 32 / last_bytes.len() - 1;
+    let mut literals = if has_table { vec![0x80, 0x10] } else { vec![] };
+    let streams: Vec<_> = last_bytes
         .iter()
-        .map(|&byte| if byte == 0b10 { 0b01 } else { byte });
-    assert_eq!(content_len(exact.collect()), Ok(256));
+        .map(|last| [&vec![0; full_len], *last].concat())
+        .collect();
+    for stream in &streams[..streams.len() - 1] {
+        literals.extend(u16::try_from(stream.len()).unwrap().to_le_bytes());
+    }
+    literals.extend(streams.concat());
+    let header = if has_table { 2 } else { 3 }
+        | usize::from(streams.len() > 1) << 2
+        | 256 << 4
+        | literals.len() << 14;
+    [&header.to_le_bytes()[..3], &literals, &[0]].concat()
 }
 
-/// This test fails if libzstd is built without the flags in `.cargo/config.toml`.
+#[test]
+fn huffman_stream_must_end_with_its_last_code() {
+    // The highest bit of a stream's last byte marks its end.
+    let exact: &[u8] = &[0, 0b1];
+    let wrong: [&[u8]; 4] = [&[0, 0b10], &[0, 0, 0b1], &[0b1000_0000], &[0, 0]];
+    let read = |first: &[&[u8]], second: &[&[u8]]| {
+        let blocks = [huffman_block(true, first), huffman_block(false, second)];
+        let [first, second] = blocks
+            .each_ref()
+            .map(|it| (COMPRESSED, u32::try_from(it.len()).unwrap(), &it[..]));
+        content_len(forge(9_000, &[first, second, (RLE, 9_000 - 512, b"x")]))
+    };
+    for count in [1, 4] {
+        let good = vec![exact; count];
+        assert_eq!(read(&good, &good), Ok(9_000));
+        for (index, end) in (0..count).flat_map(|index| wrong.map(|end| (index, end))) {
+            let mut bad = good.clone();
+            bad[index] = end;
+            assert_eq!(read(&bad, &good), Err(Error::Damaged), "{bad:?}");
+            assert_eq!(read(&good, &bad), Err(Error::Damaged), "{bad:?}");
+        }
+    }
+}
+
+#[test]
+fn frames_of_libzstd_are_accepted_at_every_level() {
+    let bytes = noise(300_000);
+    for (alphabet, len) in [(2, 90), (3, 255), (16, 1_023), (64, 20_001), (200, 300_000)] {
+        // The product makes some symbols rare, and so their codes long.
+        let symbol = |it: &u8| (it % alphabet).saturating_mul(u8::from(*it > 40));
+        let content: Vec<u8> = bytes[..len].iter().map(symbol).collect();
+        for level in [-3, 1, 3, 9, 16] {
+            let frame = zstd::bulk::compress(&content, level).unwrap();
+            let expected = (frame.len() < len).then_some(len).ok_or(Error::NotSmaller);
+            assert_eq!(content_len(frame), expected, "{alphabet} at {level}");
+        }
+    }
+}
+
 #[test]
 fn changed_frame_is_refused_or_read_alike_by_all_decoders() {
     let letters: Vec<u8> = noise(3_000)

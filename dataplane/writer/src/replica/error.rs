@@ -19,12 +19,6 @@ pub enum Error {
         what: String,
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The program was built without the C flags for libzstd.
-    #[error(
-        "this build accepts invalid zstd frames; build it in a checkout of Pyramid, so that Cargo \
-         reads .cargo/config.toml"
-    )]
-    LenientDecoder,
     /// The data directory is locked by another process or is unusable.
     #[error("open the data directory")]
     DataDir(#[source] data_dir::Error),
@@ -79,7 +73,6 @@ impl Error {
     pub fn exit_code(&self) -> u8 {
         let code = match self {
             Self::Settings { .. }
-            | Self::LenientDecoder
             | Self::Log(wal::FatalError::BudgetExhausted { .. }) => ExitCode::Settings,
             Self::DataDir(error) => match error {
                 data_dir::Error::Locked => ExitCode::Locked,
