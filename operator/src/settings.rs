@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{EnvVar, PodSecurityContext, ResourceRequirements};
 use k8s_openapi::api::networking::v1::NetworkPolicyPeer;
+use pyramid_runtime::input;
 use serde::Deserialize;
+
+/// A ConfigMap cannot hold more.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// All configuration that does not come from Kubernetes objects.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
@@ -282,7 +286,7 @@ impl Settings {
     ///
     /// See [`Error`].
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let text = std::fs::read_to_string(path).map_err(|source| Error::Read {
+        let text = input::read_file(path, FILE_BYTES_MAX).map_err(|source| Error::Read {
             path: path.to_owned(),
             source,
         })?;

@@ -16,13 +16,10 @@ use clap::builder::{PathBufValueParser, TypedValueParser as _, ValueParser, Valu
 use clap::{Arg, Command, ValueHint};
 use pyramid_runtime::input;
 use pyramid_storage::Keks;
-use pyramid_storage::keys::LoadError;
+use pyramid_storage::keys::{KEY_FILE_BYTES_MAX, LoadError};
 
 /// The limit of a text that is held in memory, such as a manifest or a list of keys.
 pub(crate) const TEXT_BYTES_MAX: u64 = 64 << 20;
-
-/// The limit of a key file, as in the Writer.
-const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The argument that stands for standard input.
 pub(crate) const DASH: &str = "-";

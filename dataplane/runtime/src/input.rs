@@ -1,6 +1,8 @@
 //! Reads the files that users provide: up to a limit, and as editors and shells save them.
 
+use std::fs::File;
 use std::io::{self, ErrorKind, Read};
+use std::path::Path;
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
@@ -40,6 +42,25 @@ pub fn read_bytes(input: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
 pub fn read_text(input: impl Read, bytes_max: u64) -> io::Result<String> {
     let bytes = read_bytes(input, bytes_max)?;
     into_text(read_bytes(decode(bytes.as_slice()), u64::MAX)?)
+}
+
+/// Opens a file, and reads it as [text](read_text). This function blocks.
+///
+/// # Errors
+///
+/// Fails if the file cannot be opened, and as [`read_text`] does.
+pub fn read_file(path: &Path, bytes_max: u64) -> io::Result<String> {
+    read_text(File::open(path)?, bytes_max)
+}
+
+/// Runs [`read_file`] on a thread that may block.
+///
+/// # Errors
+///
+/// Fails as [`read_file`] does.
+pub async fn load_file(path: &Path, bytes_max: u64) -> io::Result<String> {
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(move || read_file(&path, bytes_max)).await?
 }
 
 /// Checks that [decoded](decode) bytes are text.

@@ -32,7 +32,7 @@ use std::{
 use aes_kw::{KeyInit, KwAes256};
 use hkdf::Hkdf;
 use pyramid_protocol::pb::stored::v1 as stored;
-use pyramid_runtime::Entropy;
+use pyramid_runtime::{Entropy, input};
 use sha2::{Digest as _, Sha256};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
@@ -392,7 +392,7 @@ impl Eq for Secret {}
 pub const KEK_ID_BYTES_MAX: usize = 32;
 
 /// The maximum size of a key file in bytes, which is enough for several hundred keys.
-const FILE_BYTES_MAX: usize = 64 << 10;
+pub const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The key encryption keys of a Writer. There is always at least one, because nothing is stored
 /// unencrypted.
@@ -456,15 +456,12 @@ impl Keks {
         if path.is_dir() {
             return load_directory(path);
         }
-        let mut text = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX + 1));
-        let len_max = u64::try_from(FILE_BYTES_MAX + 1).unwrap_or(u64::MAX);
-        File::open(path)
-            .and_then(|file| file.take(len_max).read_to_string(&mut text))
-            .map_err(|source| LoadError::Unreadable {
-                path: path.to_owned(),
-                source,
-            })?;
-        Self::parse(&text)
+        let text = input::read_file(path, KEY_FILE_BYTES_MAX);
+        let text = text.map_err(|source| LoadError::Unreadable {
+            path: path.to_owned(),
+            source,
+        })?;
+        Self::parse(&Zeroizing::new(text))
     }
 
     /// Parses the text of a key file.
@@ -473,7 +470,7 @@ impl Keks {
     ///
     /// Returns [`LoadError::Malformed`] or [`LoadError::Empty`].
     pub fn parse(text: &str) -> Result<Self, LoadError> {
-        if text.len() > FILE_BYTES_MAX {
+        if text.len() as u64 > KEY_FILE_BYTES_MAX {
             return Err(LoadError::Malformed {
                 line: 1,
                 reason: "the key file exceeds 64 KiB",

@@ -14,6 +14,7 @@ use std::{
 };
 
 use hyper_rustls::ConfigBuilderExt;
+use pyramid_runtime::input;
 use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier,
     crypto::ring,
@@ -277,15 +278,9 @@ pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<u8>, TrustError> {
         path: path.display().to_string(),
         reason,
     };
-    let len = std::fs::metadata(path)
-        .map_err(|error| failed(error.to_string()))?
-        .len();
-    if len > CA_FILE_LEN_MAX {
-        return Err(failed(format!(
-            "the CA file has {len} bytes, but the limit is {CA_FILE_LEN_MAX}"
-        )));
-    }
-    let pem = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
+    let text =
+        input::read_file(path, CA_FILE_LEN_MAX).map_err(|error| failed(error.to_string()))?;
+    let pem = text.into_bytes();
     roots(&pem).map_err(failed)?;
     Ok(pem)
 }

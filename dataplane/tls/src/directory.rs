@@ -237,13 +237,15 @@ impl PemFiles {
     fn read_once(directory: &Path) -> Result<Self, Error> {
         let read = |name: &str| {
             let path = directory.join(name);
-            files::read_bounded(&path).map_err(|source| {
-                if source.kind() == io::ErrorKind::NotFound {
-                    Error::Missing { path }
-                } else {
-                    Error::Unreadable { path, source }
-                }
-            })
+            files::read_text(&path)
+                .map(String::into_bytes)
+                .map_err(|source| {
+                    if source.kind() == io::ErrorKind::NotFound {
+                        Error::Missing { path }
+                    } else {
+                        Error::Unreadable { path, source }
+                    }
+                })
         };
         Ok(Self {
             key: read(KEY_FILE)?,

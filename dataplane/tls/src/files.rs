@@ -1,9 +1,11 @@
 //! Size-limited reads and durable writes of key and certificate files.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::fs::OpenOptions;
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use pyramid_runtime::input;
 
 /// The size limit of a file in a TLS directory.
 pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -20,23 +22,9 @@ pub(crate) enum FileMode {
     Public,
 }
 
-/// Reads a whole file, and fails if it exceeds [`FILE_BYTES_MAX`].
-pub(crate) fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    File::open(path)?
-        .take(FILE_BYTES_MAX + 1)
-        .read_to_end(&mut content)?;
-    if u64::try_from(content.len()).unwrap_or(u64::MAX) > FILE_BYTES_MAX {
-        let text = format!("the file is larger than {FILE_BYTES_MAX} bytes");
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, text));
-    }
-    Ok(content)
-}
-
+/// Reads a whole text, and fails if it exceeds [`FILE_BYTES_MAX`].
 pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    String::from_utf8(read_bounded(path)?).map_err(|_binary| {
-        io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8")
-    })
+    input::read_file(path, FILE_BYTES_MAX)
 }
 
 /// Creates a new file and syncs its content to disk.

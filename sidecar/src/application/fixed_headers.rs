@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use pyramid_runtime::input;
 
 use crate::event_attributes::TRACE_HEADERS;
 
@@ -17,6 +18,7 @@ const RESERVED_NAMES: [&str; 6] = [
     "transfer-encoding",
     "upgrade",
 ];
+const VALUE_BYTES_MAX: u64 = 64 << 10;
 /// A shorter word of a value is no secret, and would hide unrelated text.
 const SECRET_BYTES_MIN: usize = 4;
 
@@ -52,7 +54,8 @@ impl FixedHeaders {
             if name.starts_with('.') {
                 continue;
             }
-            let text = fs::read(&path).map_err(|error| invalid(&path, error.to_string()))?;
+            let text = input::read_file(&path, VALUE_BYTES_MAX)
+                .map_err(|error| invalid(&path, error.to_string()))?;
             let (name, value) = parse(&name, &text).map_err(|it| invalid(&path, it.to_owned()))?;
             if headers.insert(name, value).is_some() {
                 return Err(invalid(&path, "the name occurs twice".to_owned()));
@@ -88,7 +91,7 @@ impl FixedHeaders {
     }
 }
 
-fn parse(name: &str, text: &[u8]) -> Result<(HeaderName, HeaderValue), &'static str> {
+fn parse(name: &str, text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
     let name = HeaderName::try_from(name).map_err(|_| "the name is not that of an HTTP header")?;
     if RESERVED_NAMES.contains(&name.as_str())
         || TRACE_HEADERS.contains(&name.as_str())
@@ -98,7 +101,7 @@ fn parse(name: &str, text: &[u8]) -> Result<(HeaderName, HeaderValue), &'static 
     {
         return Err("the pusher sets this header itself; remove it");
     }
-    let value = HeaderValue::from_bytes(text.trim_ascii()).ok();
+    let value = HeaderValue::from_str(text.trim_ascii()).ok();
     let value = value.filter(|it| !it.is_empty() && it.to_str().is_ok());
     let mut value = value.ok_or("the value must be one line of ASCII text that is not empty")?;
     value.set_sensitive(true);

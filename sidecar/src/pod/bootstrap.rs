@@ -4,13 +4,13 @@
 //! the pod has started, so missing files are not fatal. The last valid configuration stays in use
 //! until a new one is valid.
 
-use std::fs::{self, File};
-use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, TRUST_BUNDLE_KEY};
+use pyramid_runtime::input;
 use pyramid_tls::bundle;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -125,11 +125,8 @@ fn read_once(directory: &Path) -> Result<BootstrapConfig, Error> {
 }
 
 fn read_file(path: PathBuf) -> Result<String, Error> {
-    let mut content = String::new();
-    let read =
-        File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut content));
-    match read {
-        Ok(_len) => Ok(content),
+    match input::read_file(&path, FILE_BYTES_MAX) {
+        Ok(content) => Ok(content),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Error::Absent),
         Err(source) => Err(Error::Unreadable { path, source }),
     }

@@ -8,8 +8,6 @@
 //! a change too, because the operator lists the signing root first. A certificate from another root
 //! is renewed soon as well, so neither a restart nor an issuer that lags keeps the old root in use.
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +15,7 @@ use std::time::Duration;
 use pyramid_protocol::bootstrap::TRUST_BUNDLE_KEY;
 use pyramid_runtime::net::Connect;
 use pyramid_runtime::text::error_chain;
-use pyramid_runtime::{Backoff, Clock, Entropy, millis};
+use pyramid_runtime::{Backoff, Clock, Entropy, input, millis};
 use pyramid_tls::{Error as TlsError, Tls, Validity, is_from_first_root, replace_bundle};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -252,9 +250,7 @@ impl IssueError {
 }
 
 fn read_token(path: &Path) -> Result<String, IssueError> {
-    let mut token = String::new();
-    File::open(path)
-        .and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut token))
+    let token = input::read_file(path, TOKEN_BYTES_MAX)
         .map_err(|error| IssueError::new(format!("{}: {error}", path.display())))?;
     Ok(token.trim().to_owned())
 }

@@ -35,7 +35,8 @@ use ::object_store::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::Method;
-use tokio::{io::AsyncReadExt, sync::Mutex, time::Instant};
+use pyramid_runtime::input;
+use tokio::{sync::Mutex, time::Instant};
 use zeroize::Zeroizing;
 
 use self::{
@@ -389,19 +390,12 @@ fn no_retries() -> RetryConfig {
 }
 
 async fn read_key(path: &Path) -> Result<Zeroizing<String>, Failure> {
-    let mut key = Zeroizing::new(String::new());
-    let read = async {
-        let file = tokio::fs::File::open(path).await?;
-        file.take(KEY_FILE_LEN_MAX + 1)
-            .read_to_string(&mut key)
-            .await
-    };
-    match read.await {
-        Ok(len) if len as u64 > KEY_FILE_LEN_MAX => Err(Failure::InvalidKey(format!(
-            "the file has more than {KEY_FILE_LEN_MAX} bytes"
-        ))),
-        Ok(_) if key.trim().is_empty() => Err(Failure::InvalidKey("the file is empty".to_owned())),
-        Ok(_) => Ok(key),
+    let key = input::load_file(path, KEY_FILE_LEN_MAX).await;
+    match key.map(Zeroizing::new) {
+        Ok(key) if key.trim().is_empty() => {
+            Err(Failure::InvalidKey("the file is empty".to_owned()))
+        }
+        Ok(key) => Ok(key),
         Err(error) => Err(Failure::InvalidKey(error.to_string())),
     }
 }

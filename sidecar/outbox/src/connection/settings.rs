@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use pyramid_runtime::input::read_text;
+use pyramid_runtime::input;
 
 use super::url::{RootCertificates, Url};
 
 pub(super) const CA_ADVICE: &str = "put the database's CA into the key ca.crt of a Secret in pyramid.dev/outbox-secret (with CloudNativePG, add the Secret CLUSTER-ca), or outside Kubernetes set sslrootcert=FILE in the URL";
 
-const URL_BYTES_MAX: u64 = 1 << 20;
+/// The limit of a file with a URL or with certificates.
+const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Where the URL of the database comes from.
 #[derive(Clone, PartialEq, Eq)]
@@ -53,15 +54,13 @@ impl Settings {
         let url = match source {
             Source::Url(text) => Url::parse(text).map_err(invalid)?,
             Source::Directory(directory) => {
-                let Some(bytes) = read_file(&directory.join("uri")).await? else {
+                let Some(text) = read_file(&directory.join("uri")).await? else {
                     return Err(format!(
                         "the database URL is missing from {}: pyramid.dev/outbox-secret must name an existing Secret with the key uri",
                         directory.display()
                     ));
                 };
                 secret_ca = read_file(&directory.join("ca.crt")).await?;
-                let text = read_text(bytes.as_slice(), URL_BYTES_MAX);
-                let text = text.map_err(|it| invalid(it.to_string()))?;
                 Url::parse(&text).map_err(invalid)?
             }
         };
@@ -70,14 +69,17 @@ impl Settings {
             // ca.crt wins over sslrootcert. If the application shares this URL, sslrootcert names a
             // file that exists only in the application's container.
             (Some(pem), _) => Some(CaFile {
-                pem,
+                pem: pem.into_bytes(),
                 needs_root: false,
             }),
             (None, Some(RootCertificates::File(path))) => Some(CaFile {
-                pem: read_file(path).await?.ok_or_else(|| {
-                    let path = path.display();
-                    format!("the file {path} of sslrootcert does not exist here: {CA_ADVICE}")
-                })?,
+                pem: read_file(path)
+                    .await?
+                    .ok_or_else(|| {
+                        let path = path.display();
+                        format!("the file {path} of sslrootcert does not exist here: {CA_ADVICE}")
+                    })?
+                    .into_bytes(),
                 needs_root: true,
             }),
             (None, Some(RootCertificates::System) | None) => None,
@@ -87,8 +89,8 @@ impl Settings {
 }
 
 /// Returns the content of a file, if it exists.
-async fn read_file(path: &Path) -> Result<Option<Vec<u8>>, String> {
-    match tokio::fs::read(path).await {
+async fn read_file(path: &Path) -> Result<Option<String>, String> {
+    match input::load_file(path, FILE_BYTES_MAX).await {
         Ok(content) => Ok(Some(content)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(format!("read {}: {error}", path.display())),

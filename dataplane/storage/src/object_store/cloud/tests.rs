@@ -309,7 +309,7 @@ async fn key_file_is_reloaded_and_limited() {
     let longest = "A".repeat(usize::try_from(KEY_FILE_LEN_MAX).unwrap());
     for (content, error) in [
         (longest.clone(), None),
-        (longest + "\n", Some("more than 65536 bytes")),
+        (longest + "\n", Some("limit of 65536 bytes")),
         ("not base64".to_owned(), Some("expected an access key")),
         ("\n".to_owned(), Some("the file is empty")),
         (BASE64_STANDARD.encode("second") + "\n", None),

@@ -11,6 +11,7 @@ use std::{
 
 use aws_credential_types::provider::{self, ProvideCredentials, error::CredentialsError, future};
 use aws_sdk_s3::config::Credentials;
+use pyramid_runtime::input;
 use tokio::{sync::Mutex, time::Instant};
 
 const ACCESS_KEY_ID: &str = "accessKeyId";
@@ -121,19 +122,11 @@ async fn read(path: &Path) -> Result<Option<String>, FileError> {
         file: path.display().to_string(),
         reason,
     };
-    let len = match tokio::fs::metadata(path).await {
-        Ok(metadata) => metadata.len(),
+    let text = match input::load_file(path, FILE_LEN_MAX).await {
+        Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error.to_string())),
     };
-    if len > FILE_LEN_MAX {
-        return Err(failed(format!(
-            "the credentials file has {len} bytes, but the limit is {FILE_LEN_MAX}"
-        )));
-    }
-    let text = tokio::fs::read_to_string(path)
-        .await
-        .map_err(|error| failed(error.to_string()))?;
     let text = text.trim();
     // The value must be valid in an HTTP header.
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
@@ -245,7 +238,7 @@ mod tests {
         assert!(load_error(&files).await.contains("UTF-8"));
         let longest = usize::try_from(FILE_LEN_MAX).unwrap();
         fs::write(path(SECRET_ACCESS_KEY), "s".repeat(longest + 1)).unwrap();
-        assert!(load_error(&files).await.contains("the limit is 65536"));
+        assert!(load_error(&files).await.contains("the limit of 65536"));
         fs::write(path(SECRET_ACCESS_KEY), "s".repeat(longest)).unwrap();
         assert_eq!(load_credentials(&files).await.1.len(), longest);
         assert!(!format!("{files:?}").contains("sss"));
