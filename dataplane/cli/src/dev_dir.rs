@@ -4,6 +4,7 @@
 //! .gitignore         keeps all of this out of Git
 //! dev.lock           locked while `pyramid dev` is running
 //! dev.json           the addresses of the running instance, for other commands
+//! console.json       the console's port and secret token, which the next start uses again
 //! kek                the key file, created on the first start
 //! trust-domain tls/  identities and certificates; see `crate::certificates`
 //! grants-pending         marks that the dev user still needs access to existing streams
@@ -44,6 +45,7 @@ const LOCK_FILE: &str = "dev.lock";
 /// The Writer's identity file. If it exists, the directory may contain streams.
 pub(crate) const IDENTITY_FILE: &str = "identity";
 pub(crate) const GRANTS_PENDING_FILE: &str = "grants-pending";
+pub(crate) const CONSOLE_FILE: &str = "console.json";
 /// How long to wait for the lock. The OS releases the lock of a killed process with a short delay,
 /// and other commands hold it briefly to check whether an instance is running.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,9 +54,11 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A dev directory contains at least one of these, however early its first start crashed.
 const MARKER_FILES: [&str; 3] = [LOCK_FILE, IDENTITY_FILE, "kek"];
 /// What Git must ignore in a directory that Pyramid has not created.
-const OWN_PATTERNS: [&str; 16] = [
+const OWN_PATTERNS: [&str; 18] = [
     "/dev.lock",
     "/dev.json",
+    "/console.json",
+    "/console.new",
     "/kek",
     "/kek.new*",
     "/trust-domain",

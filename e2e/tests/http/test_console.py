@@ -1,27 +1,25 @@
-"""Uses the console in headless Chromium. With SCREENSHOTS=DIR, it also saves a picture of each page."""
+"""Uses the pages of the console in a browser."""
 
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
+import textwrap
 import threading
-import time
 from base64 import b64encode
 from datetime import UTC, datetime, timedelta, timezone
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-from harness import DEADLINE_SECONDS, ROOT, TestCase
+from console_page import ConsoleTestCase
+from harness import ROOT
 
 ORDERS = (ROOT / "docs/examples/orders/orders.jsonl").read_text()
 POISON = '{"order":12345678901234567890,"lines":[],"total_cents":"free"}'
 HOSTILE = "\"><img src=x onerror=alert(1)><script>alert(2)</script>"
-
-expect.set_options(timeout=DEADLINE_SECONDS * 1000)
 
 
 class Application(BaseHTTPRequestHandler):
@@ -47,43 +45,13 @@ class Application(BaseHTTPRequestHandler):
         pass
 
 
-class ConsoleTestCase(TestCase):
-    def open(self, url):
-        chromium = shutil.which("chromium")
-        self.assertTrue(chromium, "Chromium is missing; on Debian: apt-get install chromium")
-        browser = self.enterContext(sync_playwright()).chromium.launch(executable_path=chromium)
-        self.addCleanup(browser.close)
-        self.page = browser.new_page(viewport={"width": 1100, "height": 760}, timezone_id="America/New_York",
-                                     permissions=["clipboard-read", "clipboard-write"])
-        self.page.set_default_timeout(DEADLINE_SECONDS * 1000)
-        self.incidents = []
-        self.page.on("dialog", lambda dialog: (self.incidents.append(dialog.message), dialog.dismiss()))
-        self.page.on("pageerror", lambda error: self.incidents.append(error.stack))
-        self.page.on("console", lambda it: "Policy" in it.text and self.incidents.append(it.text))
-        self.page.on("request", lambda it: it.url.startswith(url.partition("#")[0]) or self.incidents.append(it.url))
-        self.addCleanup(lambda: self.assertEqual(self.incidents, []))
-        self.page.goto(url)
-        self.main = self.page.locator("main")
-
+class Pages(ConsoleTestCase):
     def start_application(self):
         server = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 8081), Application))
         server.positions = {}
         threading.Thread(target=server.serve_forever).start()
         self.addCleanup(server.shutdown)
 
-    def click(self, name, role="link"):
-        self.page.get_by_role(role, name=name).first.click()
-
-    def shows(self, text):
-        expect(self.main).to_contain_text(text)
-
-    def screenshot(self, name, **options):
-        if directory := os.environ.get("SCREENSHOTS"):
-            self.page.wait_for_timeout(5000)
-            self.page.screenshot(path=f"{directory}/{name}.png", **options)
-
-
-class Pages(ConsoleTestCase):
     def test_poison_is_found_and_records_are_followed_through_a_failover(self):
         self.start("orders", "--database=billing.db", f"--reject={POISON}")
         self.start("orders", "--database=search.db", "--listen=127.0.0.1:50052")
@@ -269,7 +237,7 @@ class Pages(ConsoleTestCase):
         status = httpx.get(f"{self.dev['console']}api/status").json()
         [billing] = status["subscriptions"]
         self.open(self.dev["console"])
-        self.page.route("**/api/status?*", lambda route: route.fulfill(json=status))
+        self.fake("**/api/status?*", status)
 
         def report(count=1, **fields):
             status["subscriptions"] = [billing | {"name": f"s{n}", "state": "DELIVERING"} | fields for n in range(count)]
@@ -335,25 +303,27 @@ class Pages(ConsoleTestCase):
                 self.click("Show", "button")
             expect(self.main.locator("summary").first).to_contain_text(f"{offset}{shown}")
 
-    def test_keys_are_shown_searched_and_copied(self):
-        self.start_dev()
-        self.pyramid("stream", "create", "orders")
-        spellings = [HOSTILE.replace(" ", "%20"), "%FF%00", "Zü%25%2B%00"]
-        for key in spellings:
-            self.pyramid("stream", "append", "orders", "tea", f"--key={key}")
-        self.pyramid("stream", "append", "orders", "tea")
-        self.pyramid("stream", "append", "orders", "tea", f"--key={HOSTILE}2")
-        self.open(self.dev["console"] + "#stream?name=orders")
-        for number, key in enumerate(spellings):
-            expect(self.main.locator("summary .key")).to_have_text([*spellings, spellings[0] + "2"])
-            row = self.main.locator("details").nth(number)
-            row.locator("summary").click()
-            row.get_by_role("button", name="Copy key").click()
-            self.until("it is copied", lambda: self.page.evaluate("navigator.clipboard.readText()") == key)
-            self.click("All records with this key")
-            self.shows("1 found in 5 records")
-            expect(self.page.get_by_label("Key", exact=True)).to_have_value(key)
-            self.page.go_back()
+    def test_advice_has_code_and_links_to_the_manual(self):
+        self.start_application()
+        self.start_dev("--subscribe=orders=http://127.0.0.1:8081/", "--park-to=parked")
+        self.pyramid("stream", "append", "orders", "bad")
+        self.open(self.dev["console"])
+        expect(self.main.locator("p code", has_text="pyramid stream read parked")).to_be_visible()
+        expect(self.main).not_to_contain_text("`")
+        self.screenshot("advice")
+        self.click("docs/guides/fix-a-halted-subscription.md#park-rejected-records")
+        expect(self.main.get_by_role("heading", name="Park rejected records")).to_be_in_viewport()
+        self.screenshot("manual")
+
+        for path in httpx.get(f"{self.dev['console']}api/status").json()["manual"]:
+            self.page.goto(f"{self.dev['console']}#manual?page={path}")
+            markdown = (ROOT / path).read_text()
+            expect(self.main.locator("h2").first).to_have_text(markdown.partition("\n")[0].removeprefix("# "))
+            # A user pastes these.
+            scripts = [textwrap.dedent(it[1]).rstrip("\n") for it in re.findall(r"(?ms)^( *)```\w*\n(.*?)^\1```", markdown)]
+            self.assertEqual(self.main.locator("pre").all_text_contents(), scripts, path)
+            prose = "".join(self.main.locator("p, td").all_text_contents())
+            self.assertEqual(re.findall(r".{0,20}(?:`|\*\*|\]\(|<!--|\[!).{0,20}", prose), [], path)
 
     def test_browser_gets_a_link_that_works_once(self):
         self.start_dev()
@@ -383,7 +353,7 @@ class Pages(ConsoleTestCase):
 
         stream = httpx.get(f"{self.dev['console']}api/stream?stream=orders").json()
         stream["cursors"] = {"error": "no leader"}
-        self.page.route("**/api/stream?stream=*", lambda route: route.fulfill(json=stream))
+        self.fake("**/api/stream?stream=*", stream)
         self.shows("The cursors cannot be shown")
 
     def test_erased_record_and_the_progress_are_shown(self):
@@ -423,21 +393,6 @@ class Pages(ConsoleTestCase):
         self.assertEqual(self.main.locator("details pre").first.text_content(), fields)
         self.main.locator("details").first.scroll_into_view_if_needed()
         self.screenshot("records")
-
-        def decode(data, length=10_000):
-            script = "async ([data, length]) => (await import('./protobuf.js')).decode(Uint8Array.from(data), length)"
-            return self.page.evaluate(script, [list(data), length])
-
-        def nested(depth):
-            return b"\x12" + bytes([2 * depth]) + nested(depth - 1) if depth else b"\x08\x01"
-
-        invalid = [message[:-1], b"\x00\x01", b"\x0b", b"\x08\x80", b"\x08" + b"\xff" * 9 + b"\x02", b"\x80\x80\x80\x80\x10\x01"]
-        self.assertEqual(list(map(decode, invalid)), [None] * len(invalid))
-        self.assertEqual(decode(b"\xf8\xff\xff\xff\x0f\x01"), "536870911: 1")
-        self.assertEqual(decode(b"\x09" + bytes(6) + b"\xf8\x3f"), "1: 4609434218613702656 (as double: 1.5)")
-        self.assertEqual(decode(b"\x0a\x0c\x0a\x0a0123456789"), '1 {\n  1: "0123456789"\n}')
-        self.assertEqual([decode(b"\x08\x01", length) for length in [4, 3]], ["1: 1", "1: …"])
-        self.assertEqual(["hex 08 01" in decode(nested(depth)) for depth in [32, 33]], [False, True])
 
 
 class Security(ConsoleTestCase):

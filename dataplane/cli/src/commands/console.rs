@@ -5,13 +5,19 @@
 //! stream per request. No request keeps any state, so a change of leader or a cancelled search needs no
 //! cleanup.
 //!
-//! Every path starts with a random token, because other users and web pages can reach loopback.
-//! Other users also see the arguments of the browser, so it gets a ticket that works only once.
+//! The address of the page has a random [`Token`], because other users and web pages can reach
+//! loopback. An open page never sends the token again, and uses a [`signature`] instead. Other users
+//! also see the arguments of the browser, so it gets a ticket that works only once.
 
 mod access;
+mod manual;
 mod monitor;
+mod protobuf;
 mod records;
+mod search;
+mod signature;
 
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -26,11 +32,13 @@ use axum::http::header::{
 };
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use pyramid_protocol::pb::v1::Reason;
 use pyramid_runtime::{Entropy, SystemEntropy};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -38,6 +46,7 @@ use tokio::time::Instant;
 
 use self::monitor::Monitor;
 pub(crate) use self::monitor::Source;
+use self::signature::Signer;
 use crate::backend::{Backend, BackendArgs};
 use crate::connection::ChunkArgs;
 use crate::output::{Output, ignore_closed};
@@ -52,35 +61,23 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 /// The time in which the browser must use its ticket.
 const TICKET_LIFETIME: Duration = Duration::from_secs(60);
 
-/// The files of the page, with their paths and types.
-const FILES: [(&str, &str, &str); 7] = [
+const SCRIPT: &str = "text/javascript";
+
+/// The files that the page loads, with their paths and types. The paths lack the token, because a
+/// browser may fetch the icon again while another program has the port.
+const FILES: [(&str, &str, &str); 8] = [
+    ("/style.css", "text/css", include_str!("console/style.css")),
     (
-        "",
-        "text/html; charset=utf-8",
-        include_str!("console/index.html"),
-    ),
-    ("style.css", "text/css", include_str!("console/style.css")),
-    (
-        "icon.svg",
+        "/icon.svg",
         "image/svg+xml",
         include_str!("console/icon.svg"),
     ),
-    ("app.js", "text/javascript", include_str!("console/app.js")),
-    (
-        "protobuf.js",
-        "text/javascript",
-        include_str!("console/protobuf.js"),
-    ),
-    (
-        "stream.js",
-        "text/javascript",
-        include_str!("console/stream.js"),
-    ),
-    (
-        "view.js",
-        "text/javascript",
-        include_str!("console/view.js"),
-    ),
+    ("/api.js", SCRIPT, include_str!("console/api.js")),
+    ("/app.js", SCRIPT, include_str!("console/app.js")),
+    ("/manual.js", SCRIPT, include_str!("console/manual.js")),
+    ("/records.js", SCRIPT, include_str!("console/records.js")),
+    ("/stream.js", SCRIPT, include_str!("console/stream.js")),
+    ("/view.js", SCRIPT, include_str!("console/view.js")),
 ];
 
 #[derive(Debug, clap::Args)]
@@ -120,14 +117,20 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let flags = args.backend.to_flags();
-    let source = match args.backend.resolve()? {
+    let source = match args.backend.clone().resolve()? {
+        // Only the Writer of `pyramid dev` has a known object store.
+        Backend::Writer(target) if target.object_store().is_some() => {
+            let mut selection = args.backend.require_writer("select a `pyramid dev`")?;
+            // Without the directory, the default port would be used once the directory is deleted.
+            selection.data_dir = Some(selection.data_dir().to_owned());
+            Source::OtherDev(Box::new(selection))
+        }
         Backend::Writer(target) => Source::Writer(target),
         Backend::Cluster(cluster) => {
             Source::Cluster(Box::new(cluster.open().await?), args.writer_name)
         }
     };
-    let console = Console::bind(args.port).await?;
+    let console = Console::bind(args.port, Token::random()).await?;
     let url = console.url();
     let interrupt = ShutdownSignal::listen()?;
     let text = format!("The console is at {url}  (press Ctrl-C to stop)");
@@ -138,7 +141,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
             console.address, console.ticket.path
         ));
     }
-    let monitor = Monitor::new(source, flags, args.chunks);
+    let monitor = Monitor::new(source, args.chunks);
     monitor.start();
     tokio::select! {
         () = interrupt.wait() => Ok(()),
@@ -163,10 +166,35 @@ fn open_browser(url: &str) {
     );
 }
 
-fn random_token() -> String {
-    let mut random = [0; 16];
-    SystemEntropy.fill(&mut random);
-    format!("{:032x}", u128::from_le_bytes(random))
+/// The number of bytes in a token.
+const TOKEN_LEN: usize = 16;
+
+/// A random value that cannot be guessed, as hexadecimal digits.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub(crate) struct Token(String);
+
+impl Token {
+    pub(crate) fn random() -> Self {
+        let mut random = [0; TOKEN_LEN];
+        SystemEntropy.fill(&mut random);
+        Self(hex::encode(random))
+    }
+}
+
+impl TryFrom<String> for Token {
+    type Error = hex::FromHexError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        hex::decode_to_slice(&text, &mut [0; TOKEN_LEN])?;
+        Ok(Self(text))
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
 }
 
 /// A random path that redirects to the page once.
@@ -180,7 +208,7 @@ struct Ticket {
 impl Ticket {
     fn new(page: String) -> Self {
         Self {
-            path: format!("/open/{}", random_token()),
+            path: format!("/open/{}", Token::random()),
             page,
             expires_at: Instant::now() + TICKET_LIFETIME,
             is_used: AtomicBool::new(false),
@@ -205,15 +233,14 @@ impl Ticket {
 pub(crate) struct Console {
     listener: TcpListener,
     address: SocketAddr,
-    token: String,
+    token: Token,
     ticket: Arc<Ticket>,
 }
 
 impl Console {
-    pub(crate) async fn bind(port: u16) -> anyhow::Result<Self> {
+    pub(crate) async fn bind(port: u16, token: Token) -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.with_context(|| format!("listen on port {port}"))?;
-        let token = random_token();
         Ok(Self {
             address: listener.local_addr()?,
             listener,
@@ -222,33 +249,43 @@ impl Console {
         })
     }
 
+    pub(crate) fn port(&self) -> u16 {
+        self.address.port()
+    }
+
     pub(crate) fn url(&self) -> String {
         format!("http://{}/{}/", self.address, self.token)
     }
 
     /// Serves forever, and contacts `source` only once the page has been opened.
-    pub(crate) async fn serve_on_demand(
-        self,
-        source: Source,
-        flags: Vec<String>,
-    ) -> anyhow::Result<()> {
-        self.serve(Monitor::new(source, flags, ChunkArgs::default()))
-            .await
+    pub(crate) async fn serve_on_demand(self, source: Source) -> anyhow::Result<()> {
+        self.serve(Monitor::new(source, ChunkArgs::default())).await
     }
 
     async fn serve(self, monitor: Monitor) -> anyhow::Result<()> {
         let monitor = Arc::new(monitor);
-        let path = |path| format!("/{}/{path}", self.token);
+        let signer = Arc::new(Signer::new(&self.token.0, Token::random().0)?);
         let ticket = Arc::clone(&self.ticket);
         let redeem = move || std::future::ready(ticket.redeem());
-        let mut router = Router::new()
-            .route(&self.ticket.path, get(redeem))
-            .route(&path("api/status"), get(status))
-            .route(&path("api/streams"), get(streams))
-            .route(&path("api/stream"), get(stream))
-            .route(&path("api/records"), get(read));
-        for (name, content_type, text) in FILES {
-            router = router.route(&path(name), get(([(CONTENT_TYPE, content_type)], text)));
+        let api = Router::new()
+            .route("/api/status", get(status))
+            .route("/api/streams", get(streams))
+            .route("/api/stream", get(stream))
+            .route("/api/records", get(read))
+            .route("/api/manual", get(manual_page));
+        let page = Html(include_str!("console/index.html"));
+        let mut router = api
+            .clone()
+            .route_layer(middleware::from_fn_with_state(
+                signer,
+                signature::authenticate,
+            ))
+            // A client such as curl sends the token instead of a signature.
+            .nest(&format!("/{}", self.token), api)
+            .route(&format!("/{}/", self.token), get(page))
+            .route(&self.ticket.path, get(redeem));
+        for (path, content_type, text) in FILES {
+            router = router.route(path, get(([(CONTENT_TYPE, content_type)], text)));
         }
         let unknown = (
             StatusCode::NOT_FOUND,
@@ -287,13 +324,38 @@ async fn protect(request: Request, next: Next) -> Response {
     (headers, next.run(request).await).into_response()
 }
 
+/// An error that a retry of the same request cannot fix. The page decides from its fields.
+#[derive(Debug, Serialize, thiserror::Error)]
+#[error("{error}")]
+struct RefusedError {
+    error: String,
+    /// The name of the Writer's reason, or `INVALID`.
+    refused: &'static str,
+    /// The first offset after the records that cannot be read.
+    resume_offset: Option<u64>,
+}
+
+impl RefusedError {
+    fn invalid(error: impl fmt::Display) -> Self {
+        Self {
+            error: error.to_string(),
+            refused: Reason::Invalid.as_str_name(),
+            resume_offset: None,
+        }
+    }
+}
+
 /// Returns the value, or `{"error": TEXT}`, which the page shows in its place.
 fn or_error(result: anyhow::Result<Value>) -> Value {
-    result.unwrap_or_else(|error| json!({ "error": format!("{error:#}") }))
+    result.unwrap_or_else(|error| match error.downcast_ref::<RefusedError>() {
+        Some(refused) => json!(refused),
+        None => json!({ "error": format!("{error:#}") }),
+    })
 }
 
 fn query<T: DeserializeOwned>(uri: &Uri) -> anyhow::Result<T> {
-    Ok(serde_urlencoded::from_str(uri.query().unwrap_or_default())?)
+    let parsed = serde_urlencoded::from_str(uri.query().unwrap_or_default());
+    Ok(parsed.map_err(RefusedError::invalid)?)
 }
 
 async fn status(State(monitor): State<Arc<Monitor>>) -> Json<Value> {
@@ -316,6 +378,10 @@ async fn read(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Json<Value> {
     Json(or_error(
         async { records::read(&monitor, &query(&uri)?).await }.await,
     ))
+}
+
+async fn manual_page(uri: Uri) -> Json<Value> {
+    Json(or_error(query(&uri).and_then(|it| manual::page(&it))))
 }
 
 #[cfg(test)]

@@ -17,16 +17,31 @@ use crate::connection::{AccessMethod, ChunkArgs, WriterTarget, get_stream};
 /// The age at which a connection is replaced, so that it gets a renewed certificate.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(60);
 
+/// The addresses of a Writer, and its process under `pyramid dev`. After a restart, the same
+/// addresses may need other certificates.
+#[derive(Clone, PartialEq)]
+struct WriterInstance(Vec<String>, Option<u32>);
+
+impl WriterInstance {
+    fn of(target: &WriterTarget) -> Self {
+        let writers = target.writers();
+        Self(
+            writers.to_vec(),
+            writers.first().and_then(|it| target.pid(it)),
+        )
+    }
+}
+
 /// A connection through which one stream is read.
 pub(super) struct StreamAccess {
     pub(super) name: StreamName,
-    writers: Vec<String>,
+    instance: WriterInstance,
     pub(super) client: Client,
     pub(super) fetcher: Fetcher,
     pub(super) access: AccessMethod,
     opened_at: Instant,
-    /// The compression of the chunk that ends at this offset.
-    compression: Mutex<Option<(u64, f64)>>,
+    /// The compression of the chunk with this stream id and end offset.
+    compression: Mutex<Option<([u64; 2], f64)>>,
 }
 
 impl StreamAccess {
@@ -37,7 +52,7 @@ impl StreamAccess {
     ) -> anyhow::Result<Self> {
         Ok(Self {
             name,
-            writers: target.writers().to_vec(),
+            instance: WriterInstance::of(target),
             client: target.client().await?,
             fetcher: target.fetcher(chunks)?,
             access: target.access(),
@@ -51,18 +66,18 @@ impl StreamAccess {
     }
 
     pub(super) fn can_serve(&self, target: &WriterTarget) -> bool {
-        self.is_recent() && self.writers == target.writers()
+        self.is_recent() && self.instance == WriterInstance::of(target)
     }
 
     /// Shares the connection with another stream of the same Writer.
     pub(super) fn for_stream(&self, name: StreamName) -> Self {
-        let writers = self.writers.clone();
+        let instance = self.instance.clone();
         let client = self.client.clone();
         let fetcher = self.fetcher.clone();
         let compression = Mutex::new(None);
         Self {
             name,
-            writers,
+            instance,
             client,
             fetcher,
             compression,
@@ -72,11 +87,8 @@ impl StreamAccess {
 
     /// Returns how many times smaller the newest chunk is than its records. No chunk is fetched.
     pub(super) async fn compression(&self, info: &pb::StreamInfo) -> anyhow::Result<f64> {
-        if let Some((_, ratio)) = self
-            .compression
-            .lock()
-            .filter(|it| it.0 == info.shipped_offset)
-        {
+        let newest = [info.stream_id, info.shipped_offset];
+        if let Some((_, ratio)) = self.compression.lock().filter(|it| it.0 == newest) {
             return Ok(ratio);
         }
         // This call also makes the client find the leader.
@@ -100,7 +112,7 @@ impl StreamAccess {
         while let Some(response) = items.message().await? {
             if let Some(Item::Chunk(chunk)) = response.item {
                 let ratio = chunk.plain_bytes as f64 / chunk.total_len as f64;
-                *self.compression.lock() = Some((info.shipped_offset, ratio));
+                *self.compression.lock() = Some((newest, ratio));
                 return Ok(ratio);
             }
         }

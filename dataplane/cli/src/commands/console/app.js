@@ -2,10 +2,11 @@
 //
 // The part of the address after `#` names the page and holds all of its state, so each view has a link.
 
+import { manualPage } from "./manual.js";
 import { consumersOf, streamPage } from "./stream.js";
 import {
   address, ago, api, badge, bytes, cardOf, command, count, duration, explanation, h, link, live, number, problemCard,
-  rate, rateMeter, ratio, recordBody, rememberFocus, restoreFocus, status, table, tile, time, unavailable,
+  prose, rate, rateMeter, ratio, recordBody, rememberFocus, restoreFocus, status, table, tile, time, unavailable,
 } from "./view.js";
 
 /** The number of subscriptions, and of streams, whose problems a page shows. */
@@ -59,7 +60,7 @@ function overview(_, signal) {
         problems.map((it) => problemCard(it, link(name, "subscriptions", { name })))),
       moreProblems(all.filter(hasProblem).length, "subscription"),
       streams.age_ms > LIST_AGE_MS_MAX && card("warn", "The list of streams is outdated"),
-      streams.notes?.length && card("warn", "Some streams are not shown", streams.notes.map((it) => h("p", it))),
+      streams.notes?.length && card("warn", "Some streams are not shown", streams.notes.map((it) => h("p", prose(it)))),
       subscriptions.error && unavailable("The subscriptions", subscriptions.error),
       streams.error && unavailable("The streams", streams.error),
     ].flat().filter(Boolean).toSorted((a, b) => b.matches(".bad") - a.matches(".bad"));
@@ -115,7 +116,7 @@ function streams(query, signal) {
   const list = (signal, page) => live(signal, async () => {
     const [found, { subscriptions }] = await Promise.all([api("streams", { search: query.search, sort: query.sort, page }, signal), status(signal)]);
     if (found.error) return unavailable("The streams", found.error);
-    const notes = found.notes.map((it) => h("p.muted", it));
+    const notes = found.notes.map((it) => h("p.muted", prose(it)));
     if (!found.count) return h("section.card", h("p", "There is no stream that you may see. Create one:"), command("stream create", ["orders"]), notes);
     if (!found.matches) return h("section.card", h("p", `None of the ${count(found.count, "stream")} has this in its name.`));
     if (!found.streams.length) return h("section.card", link("Back to the first page", "streams", { ...query, page: null }));
@@ -186,8 +187,8 @@ async function subscriptionCard(it, measureRate, signal) {
   const problems = await Promise.all(it.problems.map(async (problem) => {
     const [stream, from] = problem.record ?? [];
     const { records, error } = from ? await api("records", { stream, from, limit: 1 }, signal) : {};
-    const record = error ? h("p.muted", `The record cannot be shown: ${error}`) : records?.map((one) => recordBody(one, stream));
-    return [h("p", h("strong", `It ${problem.title}.`)), explanation(problem, record)];
+    const record = error ? h("p.muted", "The record cannot be shown: ", prose(error)) : records?.map((one) => recordBody(one, stream));
+    return [h("p", h("strong", prose(`It ${problem.title}.`))), explanation(problem, record)];
   }));
   // The record at which a shard lags probably has the hot key.
   const nextRecord = (row) => (it.shard_count > 1 && row.lag_records > 0 ? row.accepted_offset : null);
@@ -213,26 +214,32 @@ function subscriptions({ name }, signal) {
     const { subscriptions } = await status(signal);
     if (subscriptions.error) return unavailable("The subscriptions", subscriptions.error);
     const all = worstFirst(subscriptions).filter((it) => name == null || it.name === name);
-    if (!all.length) return h("section.card", h("p", name ? `There is no subscription named ${name}.` : "There is no subscription yet. Create a Subscription, or start `pyramid dev` with --subscribe."));
+    if (!all.length) return h("section.card", h("p", name ? `There is no subscription named ${name}.` : prose("There is no subscription yet. Create a Subscription, or start `pyramid dev` with `--subscribe`.")));
     if (name != null) return subscriptionCard(all[0], measureRate, signal);
     const cards = await Promise.all(all.filter(hasProblem).slice(0, CARDS_MAX).map((it) => subscriptionCard(it, measureRate, signal)));
     return [h("div", cards), h("section.card", subscriptionTable(all))];
   })];
 }
 
-const PAGES = new Map(Object.entries({ overview, streams, stream: streamPage, subscriptions }));
+const PAGES = new Map(Object.entries({ overview, streams, stream: streamPage, subscriptions, manual: manualPage }));
 let leaving = new AbortController();
 let shownPage = null;
+/** Passes a new query to the page that is shown. Returns false if the page must be built again. */
+let updatePage = () => false;
 
 function show() {
-  leaving.abort();
-  leaving = new AbortController();
-  const [wanted, search] = location.hash.slice(1).split("?");
+  const [wanted, search] = location.hash.slice(1).split(/\?(.*)/);
   const page = PAGES.has(wanted) ? wanted : "overview";
+  const query = Object.fromEntries(new URLSearchParams(search));
   const main = document.querySelector("main");
   rememberFocus(page === shownPage);
-  shownPage = page;
-  main.replaceChildren(...PAGES.get(page)(Object.fromEntries(new URLSearchParams(search)), leaving.signal));
+  if (page !== shownPage || !updatePage(query)) {
+    leaving.abort();
+    leaving = new AbortController();
+    shownPage = page;
+    updatePage = () => false;
+    main.replaceChildren(...PAGES.get(page)(query, leaving.signal, (update) => (updatePage = update)));
+  }
   main.focus({ preventScroll: true });
   restoreFocus();
   document.title = `${main.firstChild.textContent} · Pyramid`;

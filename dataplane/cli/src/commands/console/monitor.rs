@@ -12,18 +12,19 @@ use parking_lot::Mutex;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::{Clock, SystemClock, millis};
+use pyramid_telemetry::commands::{self, complete_command};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::access::StreamAccess;
-use super::or_error;
+use super::{manual, or_error};
 use crate::cluster::Cluster;
 use crate::commands::replica::report::{self, WriterReport};
 use crate::commands::stream::control::to_json;
 use crate::commands::{replica, stream, sub};
-use crate::connection::{ChunkArgs, WriterTarget};
+use crate::connection::{self, ChunkArgs, WriterTarget};
 use crate::preview::retention_text;
 
 /// The pause between two samples. It grows to twice the time of a slow one, up to 10 s.
@@ -40,15 +41,18 @@ const OPEN_STREAMS_MAX: usize = 4 * PAGE_LEN;
 
 /// The system that a console shows.
 pub(crate) enum Source {
+    /// A Writer with fixed addresses.
     Writer(Box<WriterTarget>),
+    /// The `pyramid dev` that serves this console.
+    OwnDev(Box<WriterTarget>),
+    /// The flags that select a `pyramid dev`, whose ports may change when it restarts.
+    OtherDev(Box<connection::Args>),
     /// A namespace, and the name of its Writer if there are several.
     Cluster(Box<Cluster>, Option<String>),
 }
 
 pub(super) struct Monitor {
     source: Source,
-    /// The flags that suggested commands need to reach the source.
-    flags: Vec<String>,
     chunks: ChunkArgs,
     /// Wake the samplers. Streams are listed only while a page asks, because there may be many.
     status_wanted: Notify,
@@ -118,32 +122,46 @@ impl LagHistory {
     }
 }
 
+/// Where a [`Source`] is at the moment.
+enum Location<'a> {
+    Writer(Box<WriterTarget>),
+    Cluster(&'a Cluster, Option<&'a str>),
+}
+
 impl Source {
-    fn label(&self) -> String {
-        match self {
-            Self::Writer(target) => format!("Writer {}", target.writers().join(", ")),
-            Self::Cluster(cluster, _) => cluster.label(),
-        }
+    fn locate(&self) -> anyhow::Result<Location<'_>> {
+        Ok(match self {
+            Self::Writer(target) | Self::OwnDev(target) => Location::Writer(target.clone()),
+            Self::OtherDev(flags) => Location::Writer(Box::new(flags.clone().target()?)),
+            Self::Cluster(cluster, name) => Location::Cluster(cluster, name.as_deref()),
+        })
+    }
+
+    fn label(&self) -> Option<String> {
+        Some(match self.locate().ok()? {
+            Location::Writer(target) => format!("Writer {}", target.writers().join(", ")),
+            Location::Cluster(cluster, _) => cluster.label(),
+        })
     }
 
     async fn writer(&self) -> anyhow::Result<WriterReport> {
-        match self {
-            Self::Writer(target) => replica::list::report(target).await,
-            Self::Cluster(cluster, name) => cluster.replica_report(name.as_deref()).await,
+        match self.locate()? {
+            Location::Writer(target) => replica::list::report(&target).await,
+            Location::Cluster(cluster, name) => cluster.replica_report(name).await,
         }
     }
 
     async fn subscriptions(&self) -> anyhow::Result<Vec<Value>> {
-        match self {
-            Self::Writer(target) => sub::statuses_of_writer(target).await,
-            Self::Cluster(cluster, _) => sub::statuses_of_cluster(cluster).await,
+        match self.locate()? {
+            Location::Writer(target) => sub::statuses_of_writer(&target).await,
+            Location::Cluster(cluster, _) => sub::statuses_of_cluster(cluster).await,
         }
     }
 
     async fn streams(&self) -> anyhow::Result<(Vec<pb::StreamInfo>, Vec<String>)> {
-        match self {
-            Self::Writer(target) => Ok((target.list_streams("").await?, Vec::new())),
-            Self::Cluster(cluster, _) => cluster.visible_streams().await,
+        match self.locate()? {
+            Location::Writer(target) => Ok((target.list_streams("").await?, Vec::new())),
+            Location::Cluster(cluster, _) => cluster.visible_streams().await,
         }
     }
 }
@@ -161,10 +179,9 @@ async fn pause_after(start: Instant) {
 }
 
 impl Monitor {
-    pub(super) fn new(source: Source, flags: Vec<String>, chunks: ChunkArgs) -> Self {
+    pub(super) fn new(source: Source, chunks: ChunkArgs) -> Self {
         Self {
             source,
-            flags,
             chunks,
             status_wanted: Notify::new(),
             streams_wanted: Notify::new(),
@@ -204,7 +221,10 @@ impl Monitor {
             };
             self.status.send_replace(Some(json!({
                 "source": self.source.label(),
-                "flags": self.flags,
+                // The page makes its own commands from this one.
+                "command": commands::words(&complete_command("pyramid stream ls")),
+                "keeps_address": matches!(self.source, Source::OwnDev(_)),
+                "manual": manual::paths(),
                 "problems": problems,
                 "writer": or_error(writer.map(|it| json!(it))),
                 "subscriptions": or_error(subscriptions.map(Value::Array)),
@@ -309,17 +329,19 @@ impl Monitor {
 
     /// Connects to the Writer of a stream, or reuses the last connection.
     pub(super) async fn open(&self, name: &StreamName) -> anyhow::Result<Arc<StreamAccess>> {
-        if let Some(access) = self
-            .open_streams
-            .lock()
-            .get(name)
-            .filter(|it| it.is_recent())
-        {
-            return Ok(Arc::clone(access));
+        let location = self.source.locate()?;
+        let is_current = |access: &Arc<StreamAccess>| match &location {
+            Location::Writer(target) => access.can_serve(target),
+            // Finding the Writer of a stream would take requests to the API server.
+            Location::Cluster(..) => access.is_recent(),
+        };
+        let cached = self.open_streams.lock().get(name).cloned();
+        if let Some(access) = cached.filter(is_current) {
+            return Ok(access);
         }
-        let (target, full_name) = match &self.source {
-            Source::Writer(target) => ((**target).clone(), name.clone()),
-            Source::Cluster(cluster, _) => Box::pin(cluster.resolve_stream(name)).await?,
+        let (target, full_name) = match location {
+            Location::Writer(target) => (*target, name.clone()),
+            Location::Cluster(cluster, _) => Box::pin(cluster.resolve_stream(name)).await?,
         };
         let neighbour = self
             .open_streams
@@ -409,7 +431,7 @@ impl StreamList {
     }
 
     fn select(&self, query: &StreamsQuery) -> Vec<&(pb::StreamInfo, Option<f64>)> {
-        let search = query.search.to_lowercase();
+        let search = query.search.trim().to_lowercase();
         let found = self
             .streams
             .iter()

@@ -5,24 +5,25 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use futures::StreamExt;
 use prost::Message as _;
-use pyramid_client::Reader;
 use pyramid_client::read::{Error, Options, ReadEvent, Start};
+use pyramid_client::{Reader, connection};
 use pyramid_protocol::json::JsonRecord;
-use pyramid_protocol::pb::v1 as pb;
-use pyramid_protocol::{Batch, Offset, Position, PositionToken, key};
-use serde::Deserialize;
+use pyramid_protocol::pb::v1::refusal::Detail;
+use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_protocol::{Batch, Offset, Position, PositionToken, StreamName};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::access::StreamAccess;
 use super::monitor::Monitor;
-use super::or_error;
+use super::search::Search;
+use super::{RefusedError, or_error, protobuf};
 use crate::commands::stream::cursor;
-use crate::connection::{explain_refusal, get_stream};
-use crate::records::selection::{HeaderFilter, RecordFilter, Selection};
+use crate::connection::explain_refusal;
 
 /// The limits of one page. The last record may exceed the size.
-const PAGE_RECORDS_MAX: u64 = 50;
+const PAGE_RECORDS_MAX: usize = 50;
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// A search returns after this time, so that the page can show its progress.
 const SCAN_TIME: Duration = Duration::from_millis(500);
@@ -39,13 +40,36 @@ pub(super) struct StreamQuery {
 }
 
 pub(super) async fn describe(monitor: &Monitor, query: &StreamQuery) -> anyhow::Result<Value> {
-    let stream = monitor.open(&query.stream.parse()?).await?;
-    let info = get_stream(&stream.client, &stream.name, stream.access).await?;
+    let stream = monitor.open(&parse_name(&query.stream)?).await?;
+    let request = pb::GetStreamRequest {
+        stream: stream.name.to_string(),
+    };
+    let info = match stream.client.get_stream(request).await {
+        Err(connection::Error::Refused(refusal)) => bail!(refused(&stream, &refusal)),
+        other => other?,
+    };
     let (mut row, cursors) = tokio::join!(monitor.row(&info, None), first_cursors(&stream, &info));
     if let Some(row) = row.as_object_mut() {
         row.insert("cursors".to_owned(), or_error(cursors));
     }
     Ok(row)
+}
+
+fn parse_name(text: &str) -> Result<StreamName, RefusedError> {
+    text.parse().map_err(RefusedError::invalid)
+}
+
+fn refused(stream: &StreamAccess, refusal: &pb::Refusal) -> RefusedError {
+    let error = explain_refusal(&stream.name, stream.access, refusal);
+    RefusedError {
+        error: format!("{error:#}"),
+        refused: refusal.reason().as_str_name(),
+        resume_offset: match (refusal.reason(), &refusal.detail) {
+            (Reason::Trimmed, Some(Detail::FirstOffset(offset)))
+            | (Reason::Damaged, Some(Detail::NextOffset(offset))) => Some(*offset),
+            _ => None,
+        },
+    }
 }
 
 /// Returns the cursors that the page shows. Only the first page is fetched, because it polls.
@@ -80,28 +104,40 @@ pub(super) struct RecordsQuery {
     offset: Option<u64>,
     time_ms: Option<u64>,
     last: Option<u64>,
-    limit: Option<u64>,
-    /// The whole key, percent-encoded once more than the query.
-    key: Option<String>,
-    /// `NAME` or `NAME=VALUE`.
-    header: Option<String>,
-    /// A part of the value. Case and whitespace are ignored, because the page indents JSON.
+    limit: Option<usize>,
+    /// The fields of a [`Search`].
+    #[serde(default)]
+    key: String,
+    #[serde(default)]
+    header: String,
     #[serde(default)]
     text: String,
 }
 
-/// The records that were selected so far, and where the read continues.
-struct RecordPage<'a> {
-    selection: Selection,
-    text: &'a str,
-    records: Vec<JsonRecord>,
-    bytes: usize,
-    next: Position,
+#[derive(Serialize)]
+struct DisplayedRecord {
+    #[serde(flatten)]
+    record: JsonRecord,
+    /// The fields of a value that may be Protobuf.
+    protobuf: Option<String>,
 }
 
-impl RecordPage<'_> {
+/// The records that were selected so far, and where the read continues.
+struct RecordPage {
+    search: Search,
+    records: Vec<DisplayedRecord>,
+    records_max: usize,
+    bytes: usize,
+    next: Position,
+    /// The end of the stream when the read started.
+    end: Offset,
+}
+
+impl RecordPage {
     fn is_full(&self) -> bool {
-        self.bytes >= PAGE_BYTES_MAX || self.selection.is_complete_at(self.next.offset)
+        self.bytes >= PAGE_BYTES_MAX
+            || self.records.len() >= self.records_max
+            || self.next.offset >= self.end
     }
 
     fn add(&mut self, batch: &Batch) -> anyhow::Result<()> {
@@ -110,12 +146,12 @@ impl RecordPage<'_> {
                 break;
             }
             let (offset, record) = record?;
-            let time_ms = batch.append_time_ms;
-            if contains(&record.value, self.text) && self.selection.admit(offset, time_ms, &record)
-            {
+            if self.search.matches(&record) {
                 self.bytes += record.encoded_len();
-                self.records
-                    .push(JsonRecord::new(Some(self.next), offset, time_ms, &record));
+                self.records.push(DisplayedRecord {
+                    record: JsonRecord::new(Some(self.next), offset, batch.append_time_ms, &record),
+                    protobuf: protobuf::describe(&record),
+                });
             }
             self.next.offset = Offset::new(offset.get().saturating_add(1));
         }
@@ -123,43 +159,10 @@ impl RecordPage<'_> {
     }
 }
 
-fn normalize(text: &str) -> String {
-    text.to_lowercase().split_whitespace().collect()
-}
-
-/// `text` must be normalized.
-fn contains(value: &[u8], text: &str) -> bool {
-    text.is_empty() || normalize(&String::from_utf8_lossy(value)).contains(text)
-}
-
-/// The same request cannot succeed later.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct PermanentError(String);
-
-/// Returns a page, or an error that is marked if a retry cannot help.
 pub(super) async fn read(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Value> {
-    match read_page(monitor, query).await {
-        Err(error) if error.is::<PermanentError>() => {
-            Ok(json!({ "error": error.to_string(), "refused": true }))
-        }
-        other => other,
-    }
-}
-
-async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Value> {
-    let header = query
-        .header
-        .as_deref()
-        .map(str::parse::<HeaderFilter>)
-        .transpose();
-    let headers = Vec::from_iter(header.map_err(|error| PermanentError(error.to_owned()))?);
-    let key = query.key.as_deref().map(key::parse).transpose();
-    let filter = RecordFilter {
-        key: key.map_err(|error| PermanentError(error.to_string()))?,
-        headers,
-    };
-    let stream = monitor.open(&query.stream.parse()?).await?;
+    let search = Search::new(&query.key, &query.header, &query.text);
+    let search = search.map_err(RefusedError::invalid)?;
+    let stream = monitor.open(&parse_name(&query.stream)?).await?;
     let mut reader = Reader::new(stream.client.clone(), read_options(&stream, query));
     let Some(ReadEvent::Started {
         position,
@@ -169,30 +172,24 @@ async fn read_page(monitor: &Monitor, query: &RecordsQuery) -> anyhow::Result<Va
     else {
         bail!("the Writer did not start the read");
     };
-    let records_max = Some(query.limit.unwrap_or(u64::MAX).min(PAGE_RECORDS_MAX));
-    let end_offset = Some(next_offset);
-    let selection = Selection {
-        filter,
-        records_max,
-        end_offset,
-        ..Selection::default()
-    };
-    let text = normalize(&query.text);
     let mut page = RecordPage {
-        selection,
-        text: &text,
+        search,
         records: Vec::new(),
+        records_max: query.limit.unwrap_or(usize::MAX).min(PAGE_RECORDS_MAX),
         bytes: 0,
         next: position,
+        end: next_offset,
     };
     let deadline = Instant::now() + SCAN_TIME;
     while !page.is_full() && Instant::now() < deadline {
-        match next_event(&mut reader, &stream).await? {
-            Some(ReadEvent::Batches(it)) => {
+        match next_event(&mut reader, &stream).await {
+            Ok(Some(ReadEvent::Batches(it))) => {
                 it.batches.iter().try_for_each(|batch| page.add(batch))?;
             }
-            // After a reconnect, the epoch may differ. The next request checks that.
-            Some(_) | None => break,
+            Err(error) if page.next == position => return Err(error),
+            // The records so far are valid. The next request reports the error, or checks the epoch,
+            // which may differ after a reconnect.
+            Ok(_) | Err(_) => break,
         }
     }
     Ok(json!({
@@ -238,11 +235,7 @@ async fn next_event(
     };
     let event = timeout(READ_TIMEOUT, event).await.ok();
     event.context(cause)?.map_err(|error| match error {
-        Error::Refused(refusal) => PermanentError(format!(
-            "{:#}",
-            explain_refusal(&stream.name, stream.access, &refusal)
-        ))
-        .into(),
+        Error::Refused(refusal) => refused(stream, &refusal).into(),
         Error::NoAnswer { .. } => error.into(),
     })
 }

@@ -1,16 +1,13 @@
 // The page of one stream: its ranges, its consumers, its cursors and its records.
 
+import { recordList } from "./records.js";
 import {
-  address, ago, api, badge, bytes, command, count, duration, h, isPosition, keyText, link, live, number, pause,
-  preview, problemCard, rate, rateMeter, ratio, recordBody, restoreFocus, run, status, table, tile, time, tone, unavailable,
+  ago, api, badge, bytes, command, count, duration, h, link, live, number, problemCard, prose, rate, rateMeter, ratio,
+  status, table, tile, tone, unavailable,
 } from "./view.js";
 
-/** The number of records on a page, and the most that are kept while following. */
-const PAGE_LEN = 50;
 /** The number of rows of a subscription with shards. More would push the records off the screen. */
 const SHARD_ROWS_MAX = 3;
-const FOLLOW_MS = 500;
-const RETRY_MS = 2000;
 /** The time over which the rate is averaged. The server's rates need a list of all streams. */
 const RATE_WINDOW_MS = 10000;
 
@@ -73,7 +70,7 @@ function cursors(info, shown) {
 
 function erasure({ name, erasure: it }) {
   return h("section.card", h("h2", "An erasure is under way"),
-    h("p", `${count(it.pending_count, "request")} pending, ${count(it.unscanned_records, "record")} to scan: ${it.message}`),
+    h("p", `${count(it.pending_count, "request")} pending, ${count(it.unscanned_records, "record")} to scan: `, prose(it.message)),
     command("stream erasures", [name]));
 }
 
@@ -84,142 +81,16 @@ function outboxes({ outboxes, omitted_outbox_count }) {
     omitted_outbox_count > 0 && h("p.muted", `${number(omitted_outbox_count)} more, which are no worse`));
 }
 
-function recordRow(name, record, open) {
-  const key = keyText(record);
-  const element = h("details", h("summary", h("span", record.offset), h("time.muted", time(record.time_ms, true)),
-    key && h("span.key", key), record.erased ? h("span", h("span.badge", "erased")) : h("span", preview(record, 200))));
-  const body = () => h("div", recordBody(record, name), h("p.row", link("Link to this record", "stream", { name, record: record.offset }),
-    key && link("All records with this key", "stream", { name, key })));
-  element.ontoggle = () => element.childElementCount === 1 && element.append(body());
-  element.open = open;
-  return element;
-}
-
-/** Parses a date, with an optional time and zone. Without a zone it is UTC, like the times that are shown. */
-function parseTime(text) {
-  const [, date, clock = "00:00", zone = "Z"] = /^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:[\d:.]+))? ?(?:UTC|(Z|[+-]\d\d:\d\d))?$/.exec(text.trim()) ?? [];
-  return date ? Date.parse(`${date}T${clock}${zone}`) : NaN;
-}
-
-const filterOf = ({ key, header, text }) => ({ key, header, text });
-const hasFilter = (query) => Object.values(filterOf(query)).some(Boolean);
-
-/** Returns where the records start. Without a start, a search covers the whole stream. */
-function startOf(query) {
-  const { record, start, follow } = query;
-  if (follow) return { last: hasFilter(query) ? 0 : PAGE_LEN };
-  const at = record ?? start?.trim();
-  if (isPosition(at)) return { from: at };
-  if (/^\d+$/.test(at)) return { offset: at };
-  if (!start) return hasFilter(query) ? {} : { last: PAGE_LEN };
-  const [, amount, unit] = /^(\d+) ?([smhd])$/.exec(start) ?? [];
-  const time_ms = unit ? Date.now() - amount * { s: 1e3, m: 6e4, h: 36e5, d: 864e5 }[unit] : parseTime(start);
-  return Number.isNaN(time_ms) ? null : { time_ms: Math.max(0, time_ms) };
-}
-
-/** Fills one page, with as many requests as a search needs. */
-async function browse(query, { rows, state }, signal) {
-  const name = query.name;
-  const filter = filterOf(query);
-  const isFiltered = hasFilter(query);
-  const cancelled = new AbortController();
-  const progress = h("progress");
-  const note = h("span.muted", "Reading…");
-  state.replaceChildren(progress, note, h("button", { onclick: () => cancelled.abort() }, "Cancel"));
-  let start = startOf(query);
-  let first = null;
-  let page = null;
-  if (!start) return state.replaceChildren("Start at an offset, a position, an age such as 15m, or a time such as 2026-11-24 18:30 UTC.");
-  try {
-    do {
-      const limit = PAGE_LEN - rows.childElementCount;
-      const either = AbortSignal.any([signal, cancelled.signal]);
-      const response = await api("records", { stream: name, ...filter, limit, ...start }, either);
-      if (response.refused) return state.replaceChildren(h("span", response.error), link("Show the newest records", "stream", { name }));
-      if (response.error) {
-        note.replaceChildren(h("span", `Retrying: ${response.error}`));
-        await pause(RETRY_MS, either);
-        continue;
-      }
-      page = response;
-      start = { from: page.next };
-      first = first ?? page.start_offset;
-      rows.append(...page.records.map((it) => recordRow(name, it, `${it.offset}` === query.record?.split(":").at(-1))));
-      Object.assign(progress, { value: page.next_offset - first, max: page.end_offset - first || 1 });
-      note.textContent = `Searched ${number(page.next_offset - first)} of ${number(page.end_offset - first)} records`;
-    } while (!page || (rows.childElementCount < PAGE_LEN && page.next_offset < page.end_offset));
-  } catch (error) {
-    if (!cancelled.signal.aborted) throw error;
-    if (!page) return state.replaceChildren("Cancelled.");
-  }
-  const go = (label, start) => link(label, "stream", { name, ...filter, start });
-  const searched = count(page.next_offset - first, "record");
-  const found = isFiltered ? `${number(rows.childElementCount)} found in ${searched}` : searched;
-  state.replaceChildren(h("div.row",
-    h("span.muted", cancelled.signal.aborted && "Cancelled. ", found),
-    !isFiltered && first > page.first_offset && [go("Oldest", page.first_offset), go("Earlier", Math.max(page.first_offset, first - PAGE_LEN))],
-    page.next_offset < page.end_offset && go(isFiltered ? "Continue" : "Later", page.next_offset),
-    (isFiltered || page.next_offset < page.end_offset) && link(isFiltered ? "Clear filter" : "Newest", "stream", { name })));
-  restoreFocus();
-  if (page.end_offset === 0) rows.append(h("p", "The stream has no records yet. Append one:"), command("stream append", [name, "hello"]));
-}
-
-/** Shows the newest records first. On a busy stream it jumps ahead, unless it filters. */
-async function follow(query, { rows, state }, signal) {
-  const name = query.name;
-  const filter = filterOf(query);
-  const isFiltered = hasFilter(query);
-  let start = startOf(query);
-  let isPaused = false;
-  let seen = 0;
-  let gap = null;
-  const onclick = ({ target }) => (target.textContent = (isPaused = !isPaused) ? "Resume" : "Pause");
-  const note = h("span");
-  state.replaceChildren(h("button", { onclick }, "Pause"), note);
-  for (;;) {
-    const page = await api("records", { stream: name, ...filter, ...start }, signal);
-    const behind = page.end_offset - page.next_offset;
-    const problem = page.error && `Retrying: ${page.error}`;
-    if (page.refused && start.from) {
-      start = startOf(query);
-      gap = page.error;
-      rows.replaceChildren();
-    } else if (!page.error) {
-      seen += page.records.length;
-      rows.prepend(...page.records.reverse().map((it) => recordRow(name, it, false)));
-      // A record that the user has opened stays.
-      [...rows.children].slice(PAGE_LEN).filter((it) => !it.open).forEach((it) => it.remove());
-      start = behind > PAGE_LEN && !isFiltered ? { last: PAGE_LEN } : { from: page.next };
-    }
-    note.replaceChildren(h("span.muted", problem || [h("span.badge.good", "following"), " Newest first. ",
-      isFiltered && `${number(seen)} found, and the newest ${PAGE_LEN} are kept. `,
-      behind > PAGE_LEN && "The stream is faster than this page. ", gap && `It started again, because ${gap}.`]));
-    await pause(behind > 0 && start.from ? 0 : FOLLOW_MS, signal);
-    if (isPaused) note.replaceChildren(h("span.badge.warn", "paused"));
-    while (isPaused) await pause(FOLLOW_MS, signal);
-  }
-}
-
-function filters(query) {
-  const field = (label, name, placeholder, type = "text") => h("label", label, h("input", { name, placeholder, type, value: query[name] ?? "" }));
-  const onsubmit = (event) => {
-    event.preventDefault();
-    const target = address("stream", { name: query.name, ...Object.fromEntries(new FormData(event.target, event.submitter)) });
-    if (location.hash === target) dispatchEvent(new Event("hashchange"));
-    location.hash = target;
-  };
-  return h("form.row", { onsubmit },
-    field("Start at", "start", "offset, position, 15m or UTC time"), field("Key", "key", "whole key, % as %25"), field("Header", "header", "name=value"),
-    field("Value contains", "text", "text", "search"),
-    h("button", "Show"), h("button", { name: "follow", value: "1" }, "Follow live"));
-}
-
-export function streamPage(query, signal) {
+/** Another query about the same stream changes only the records, so that the page does not jump. */
+export function streamPage(query, signal, onQuery) {
+  const records = recordList(query, signal);
+  onQuery((next) => next.name === query.name && records.show(next));
   const measureRate = rateMeter(RATE_WINDOW_MS);
   const summary = live(signal, async () => {
     const { subscriptions } = await status(signal);
     const stream = await api("stream", { stream: query.name }, signal);
-    if (stream.error) return unavailable("The stream", stream.error);
+    records.setStream(stream);
+    if (stream.error) return unavailable(stream.refused ? "The stream" : "The current state of the stream", stream.error);
     const { info } = stream;
     return [
       stream.problems.map((it) => problemCard(it, "The stream")),
@@ -236,7 +107,5 @@ export function streamPage(query, signal) {
       cursors(info, stream.cursors),
     ];
   });
-  const parts = { rows: h("div"), state: h("div.row", { role: "status" }) };
-  run(() => (query.follow ? follow : browse)(query, parts, signal));
-  return [h("h1", query.name), summary, h("section.card", h("h2", "Records"), filters(query), parts.state, parts.rows)];
+  return [h("h1", query.name), summary, records.element];
 }

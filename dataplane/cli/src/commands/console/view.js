@@ -3,11 +3,9 @@
 // Names, records and messages are hostile. They reach the document only as text nodes, and the
 // content security policy forbids every way to parse a string as markup.
 
-import { decode, hex } from "./protobuf.js";
+import { parameters, request } from "./api.js";
 
 const POLL_MS = 2000;
-/** The time after which a frozen console is reported. It is longer than its own timeouts. */
-const TIMEOUT_MS = 17000;
 /** The number of characters or bytes of a value that are shown. */
 const VALUE_LEN_MAX = 65536;
 
@@ -22,33 +20,28 @@ export function h(selector, ...children) {
   return element;
 }
 
-const parameters = (values) =>
-  new URLSearchParams(Object.entries(values).filter(([, value]) => value != null && value !== ""));
 export const address = (page, query = {}) => `#${page}?${parameters(query)}`;
 export const isPosition = (text) => /^\d+:\d+:\d+$/.test(text);
 export const link = (text, page, query) => h("a", { href: address(page, query) }, text);
 
-/** Returns the response, or `{error}`. */
-export async function api(path, query, signal) {
-  try {
-    const response = await fetch(`api/${path}?${parameters(query)}`, { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) });
-    if (!response.ok) return { error: "This address has expired. Open the one that the console printed." };
-    return await response.json();
-  } catch (error) {
-    signal.throwIfAborted();
-    if (error.name === "TimeoutError") return { error: `The console has not responded for ${TIMEOUT_MS / 1000} s.` };
-    return { error: "The console has stopped. Run `pyramid console` again." };
-  }
-}
+/** Whether the console returns at the same address after a restart, as of the last status. */
+let keepsAddress = false;
 
-/** The flags with which a command reaches the system that the console shows. */
-let connectionFlags = [];
+/** Returns the response, or `{error}`. */
+export const api = (path, query, signal) => request(path, query, signal, keepsAddress);
+
+/** The paths of the manual's pages that the console has a copy of. */
+let manualPages = [];
+/** The words of `pyramid stream ls`, with the program and the flags that reach the system that the console shows. */
+let listCommand = ["pyramid", "stream", "ls"];
 /** The streams in which a subscription parks, as of the last status. */
 let parkingStreams = new Set();
 
 export const status = (signal) => api("status", {}, signal).then((it) => {
   document.getElementById("source").textContent = it.source ?? "";
-  connectionFlags = it.flags ?? connectionFlags;
+  listCommand = it.command ?? listCommand;
+  keepsAddress = it.keeps_address ?? keepsAddress;
+  manualPages = it.manual ?? manualPages;
   if (Array.isArray(it.subscriptions)) parkingStreams = new Set(it.subscriptions.flatMap((one) => one.park_to ?? []));
   return it.error ? { ...it, subscriptions: it } : it;
 });
@@ -87,11 +80,13 @@ export function rememberFocus(isSamePage) {
 
 export function restoreFocus() {
   if (!focusedLabel || !document.activeElement.matches("main")) return;
-  [...document.querySelectorAll("main :is(a, input, button)")].find((it) => label(it) === focusedLabel)?.focus();
+  const control = [...document.querySelectorAll("main :is(a, input, button)")].find((it) => label(it) === focusedLabel);
+  control?.focus({ preventScroll: true });
+  if (control) focusedLabel = null;
 }
 
 /** Changes only the nodes that differ, so that the focus, the selection and the scrolling survive. */
-function patch(shown, next) {
+export function patch(shown, next) {
   const before = [...shown.childNodes];
   const after = [...next.childNodes];
   before.slice(after.length).forEach((node) => node.remove());
@@ -145,8 +140,22 @@ const STATE_NAMES = { WAITING: "caught up", PUSHING: "delivering" };
 export const badge = (state) =>
   h(`span.badge.${tone(state)}`, STATE_NAMES[state] ?? state.toLowerCase().replace("halted_", "halted: ").replaceAll("_", " "));
 export const tile = (label, value, note, kind = "div.card") => h(kind, h("small", label), h("strong", value), h("small", note));
+
+/** Links to a page of the manual, such as `docs/guides/outbox.md#monitor-it`, if the console has it. */
+export function manualLink(text, target) {
+  const [page, section] = target.split("#");
+  return manualPages.includes(page) && link(text, "manual", { page, section });
+}
+
+/** Shows a message that was written for a terminal, with its code and its pages of the manual. */
+export const prose = (text) => text.split(/(`[^`]+`|\bdocs\/[\w/-]+\.md(?:#[\w-]+)?)/).map((part, index) => {
+  if (index % 2 === 0) return part;
+  if (part.startsWith("`")) return h("code.inline", part.slice(1, -1));
+  return manualLink(part, part) || [h("code.inline", part), " in Pyramid's repository"];
+});
+
 const isMissingRole = (error) => error.includes("kubectl create");
-export const unavailable = (what, error) => h(isMissingRole(error) ? "section.card.warn" : "section.card.bad", h("h2", `${what} cannot be shown`), h("p", error));
+export const unavailable = (what, error) => h(isMissingRole(error) ? "section.card.warn" : "section.card.bad", h("h2", `${what} cannot be shown`), h("p", prose(error)));
 
 /** A heading that starts with `>`, or is `{number: element}`, has numbers. */
 export function table(headings, rows) {
@@ -169,21 +178,22 @@ const copyButton = (label, text) => h("button", {
 const quote = (word) => (/^[\w./:@+,=-]+$/.test(word) ? word : `'${word.replace(/['\\]/g, "'\\$&'")}'`);
 
 /** Shows a command whose words are quoted already, and a button that copies it. */
-function commandLine(quoted) {
-  const end = quoted.includes("--") ? quoted.indexOf("--") : quoted.length;
-  const words = quoted.toSpliced(end, 0, ...connectionFlags.map(quote));
+function commandLine(words) {
   return h("div.command", h("pre", words.map((it, index) => [index > 0 && " ", h("span", it)])), copyButton("Copy", () => words.join(" ")));
 }
 
 /** Shows a `pyramid` command that fills an empty page. The commands for a problem come from the server. */
-export const command = (name, values) =>
-  commandLine(["pyramid", name, ...(values.some((it) => it.startsWith("-")) ? ["--"] : []), ...values.map(quote)]);
+export function command(name, values) {
+  const [program, , , ...flags] = listCommand;
+  const operands = values.map(quote);
+  return commandLine([program, name, ...(values.some((it) => it.startsWith("-")) ? [...flags, "--", ...operands] : [...operands, ...flags])]);
+}
 
 /** Shows the texts and the commands of a problem. `record` is the record that it is about, if that was fetched. */
 export function explanation(problem, record) {
   const [name, position] = problem.record ?? [];
   return [
-    [...problem.causes, problem.advice].filter(Boolean).map((it) => h("p", it)),
+    [...problem.causes, problem.advice].filter(Boolean).map((it) => h("p", prose(it))),
     name != null && h("p", link(`Show record ${position.split(":").at(-1)} of ${name}`, "stream", { name, record: position })),
     record,
     problem.commands.map(commandLine),
@@ -192,28 +202,34 @@ export function explanation(problem, record) {
 
 export const cardOf = (problem) => (problem?.severity === "error" ? "section.card.bad" : problem ? "section.card.warn" : "section.card");
 /** Shows a problem, whose title follows `subject`. */
-export const problemCard = (problem, subject) => h(cardOf(problem), h("h2", subject && [subject, " "], problem.title), explanation(problem));
+export const problemCard = (problem, subject) => h(cardOf(problem), h("h2", subject && [subject, " "], prose(problem.title)), explanation(problem));
 
+const escaped = (text) => text.replace(/[^]/g, (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`);
 /** Makes characters visible that would reorder the text around them. */
-const visible = (text) =>
-  text.replace(/[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g, (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`);
+const visible = (text) => text.replace(/[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g, escaped);
 
+const hex = (bytes) => Array.from(bytes, (it) => it.toString(16).padStart(2, "0")).join(" ");
 const bytesOf = ({ value, value_base64 }) =>
   value == null ? Uint8Array.from(atob(value_base64), (it) => it.charCodeAt(0)) : new TextEncoder().encode(value);
 
-/** Returns the fields of a value that may be Protobuf. A message can be valid text if it has only strings. */
-function protobuf(record, length) {
-  const isDeclared = record.headers.some((it) => it.name.toLowerCase() === "content-type" && /proto/i.test(it.value));
-  return record.value == null || record.value.startsWith("\n") || isDeclared ? decode(bytesOf(record), length) : null;
-}
+/** Matches the characters that a reader cannot see or cannot tell from a space. Emoji contain U+200D. */
+const INVISIBLE = /(?![ \u200d])[\p{C}\p{Z}]/gu;
+
+/** Decodes the escapes that JSON does not need, such as `\u00fc`, unless the result would be invisible. */
+const unescaped = (json) => json.replace(/(?:\\u[\da-fA-F]{4})+|\\./g, (escapes) =>
+  JSON.stringify(JSON.parse(`"${escapes}"`)).slice(1, -1).replace(INVISIBLE, escaped));
+
+/** Returns the start of a text value. `search.rs` must find whatever this returns. */
+const readable = (value, length) => (value.includes("\\") && isJson(value) ? unescaped(value) : value).slice(0, length);
 
 /** Returns the start of a value or a header. */
 const start = (it, length) => it.value?.slice(0, length) ?? `hex ${hex(bytesOf(it).subarray(0, length / 3))}`;
-export const preview = (record, length) => protobuf(record, length) ?? start(record, length);
+export const preview = (record, length) =>
+  record.protobuf?.slice(0, length) ?? (record.value == null ? start(record, length) : readable(record.value, length));
 
-/** Spells a record's key as `key::format` does, for flags and the search. Returns nothing if it has none. */
+/** Returns a record's key as plain text, or percent-encoded if a copy of that text could name another key. */
 export const keyText = ({ key, key_encoded }) =>
-  key_encoded ?? key?.replace(/[%+&#\\]|[^!-~\p{Alphabetic}\p{N}]/gu, (it) => encodeURIComponent(it));
+  key_encoded ?? (key?.match(INVISIBLE) ? key.replaceAll("%", "%25").replace(INVISIBLE, encodeURIComponent) : key);
 
 function hexDump(data) {
   const line = (_, index) => {
@@ -260,22 +276,23 @@ export function recordBody(record, stream) {
   if (record.erased) return [h("p.muted", "The value, key and headers of this record were erased.")];
   const key = keyText(record);
   const whole = record.value ?? bytesOf(record);
-  const shown = whole.slice(0, VALUE_LEN_MAX);
-  const fields = protobuf(record, VALUE_LEN_MAX);
+  const shown = record.value == null ? hexDump(whole.subarray(0, VALUE_LEN_MAX)) : indent(readable(whole, VALUE_LEN_MAX));
+  const isCut = (record.value == null ? whole : readable(whole, VALUE_LEN_MAX + 1)).length > VALUE_LEN_MAX;
+  const { protobuf: fields, ...stored } = record;
   const source = parkingStreams.has(stream) && record.headers.findLast((it) => it.name === "parked-stream")?.value;
   const header = (it) => h("p", h("code.muted", `${it.name}: `), h("code", source && it.name === "parked-position" && isPosition(it.value)
     ? link(it.value, "stream", { name: source, record: it.value })
     : start(it, 3 * VALUE_LEN_MAX)));
   return [
-    key && h("p", h("span.muted", "Key "), h("code", key)),
+    key && h("p", h("span.muted", "Key "), h("code.key", key), key !== record.key && h("span.muted", " (percent-encoded)")),
     record.headers.map(header),
     fields && [h("p.muted", "As Protobuf, by field number. Without the schema, the types are guesses."), h("pre", { tabIndex: 0 }, fields)],
-    whole.length ? h("pre", { tabIndex: 0 }, record.value == null ? hexDump(shown) : indent(shown)) : h("p.muted", "The value is empty."),
-    shown.length < whole.length && h("p.muted", "Only the first 64 KiB are shown. A copy or a download has the whole value."),
+    whole.length ? h("pre", { tabIndex: 0 }, shown) : h("p.muted", "The value is empty."),
+    isCut && h("p.muted", "Only the first 64 KiB are shown. A copy or a download has the whole value."),
     h("div.row",
       copyButton(record.value == null ? "Copy value as Base64" : "Copy value", () => record.value ?? record.value_base64),
       key && copyButton("Copy key", () => key),
-      copyButton("Copy record as JSON", () => JSON.stringify(record)),
+      copyButton("Copy record as JSON", () => JSON.stringify(stored)),
       h("button", { onclick: () => download(record) }, "Download value")),
   ];
 }
