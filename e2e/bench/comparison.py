@@ -69,6 +69,12 @@ class Client:
         self.is_usable = False
         raise RuntimeError(f"pyramid-load has exited, or did not respond in the {timeout:.0f} s that it had left")
 
+    def request(self, load, timeout):
+        """Returns the generator's report on a load."""
+        with suppress(BrokenPipeError):
+            os.write(self.process.stdin.fileno(), json.dumps(load).encode())
+        return self.receive(timeout)
+
     def run(self, load, share=1):
         """Runs a load for a share of the usual duration, and returns its figures."""
         system, seconds = self.system, self.seconds * share
@@ -77,9 +83,7 @@ class Client:
         before = {name: processor_seconds(pid) for name, pid in pids.items()}
         syncs, compiled = system.count_syncs(), system.compiler_seconds()
         load = {"records": 1, "seconds": seconds, "backlog_seconds_max": max(seconds, SECONDS)} | load
-        with suppress(BrokenPipeError):
-            os.write(self.process.stdin.fileno(), json.dumps(load).encode())
-        report = self.receive(2 * seconds + DRAIN_TIMEOUT)
+        report = self.request(load, 2 * seconds + DRAIN_TIMEOUT)
         memory, catch_up = system.resident_bytes(), system.catch_up()
         if "failure" in report:
             raise Overload(report["failure"])

@@ -10,11 +10,11 @@ import urllib.request
 from contextlib import contextmanager
 from glob import glob
 
-from comparison import (ARCHIVE_SECONDS_MAX, COMPILING, DRAIN_TIMEOUT, MANY_PRODUCERS, MEMORY, SERVER_CPU, Contestant,
-                        PyramidWithPushers, RateSearch, highest_rate, wait_until)
+from comparison import (ARCHIVE_SECONDS_MAX, COMMITTED, COMPILING, DRAIN_TIMEOUT, MANY_PRODUCERS, MEMORY, MIB, RATE,
+                        SERVER_CPU, Contestant, PyramidWithPushers, RateSearch, highest_rate, wait_until)
 from peers import COMPILING_CORES_MAX, JVM_OPTIONS, Kafka
 from postgresql import postgresql
-from systems import START_TIMEOUT, Program, free_port
+from systems import START_TIMEOUT, WORKLOAD_TIMEOUT, Program, free_port
 
 # The pusher deletes each row some seconds after sending it, so only a long load pays for most of its deletions.
 SEARCH = RateSearch(rates=(500, 20_000), factors=(0.93, 0.85, 0.77, 0.7, 0.6, 0.45, 0.25), share=3)
@@ -24,8 +24,12 @@ DEFAULT_POLL_SECONDS = 0.5
 LEAD_INS_MAX, LEAD_IN_SHARE = 20, 0.2
 # The pusher deletes rows every 2 s, once their records are archived. Older rows count as a backlog.
 ROW_SECONDS_MAX = ARCHIVE_SECONDS_MAX + 2 * 2
+# Each second of the usual load adds this many rows to the backlog, and this many single records to the quiet row.
+BACKLOG_ROWS_PER_SECOND, QUIET_RECORDS_PER_SECOND = 5_000, 0.7
+QUIET_SECONDS = 5
 
 # The names of figures.
+FIRST_RECORD, BACKLOG_ROWS = "p50 from commit to commit, after the quiet time", "rows"
 TRANSACTION, SOURCE_CPU, SOURCE_WAL = "p50 of the source's transaction", "source database: CPU", "source database: WAL"
 CPU_BETWEEN, MEMORY_BETWEEN = "in between: CPU", "in between: memory"
 
@@ -58,6 +62,10 @@ class TwoDatabases(Contestant):
     def keeping_rows(self):
         """Puts a checkpoint between the insert and the deletion of each row, if the system normally has one there."""
         yield
+
+    def sender_stopped(self):
+        """Returns a context in which no program reads the source's records."""
+        raise NotImplementedError
 
     def source_usage(self):
         """Returns the CPU microseconds and the bytes of WAL since the start."""
@@ -93,6 +101,15 @@ class PyramidOutbox(TwoDatabases, PyramidWithPushers):
         outbox = ("--outbox=bench-0", f"--outbox-url={self.source.url}")
         with super().endpoints(mode.removeprefix("outbox-"), streams, outbox) as (_, handler):
             yield self.source.url, self.target.url, handler
+
+    @contextmanager
+    def sender_stopped(self):
+        pusher = self.pushers[0]
+        pusher.stop()
+        try:
+            yield
+        finally:
+            pusher.start()
 
     def wait_for_deletion(self, seconds):
         """Waits until the outbox has no row that is older than this. Returns the seconds that it took."""
@@ -175,9 +192,27 @@ class Debezium(TwoDatabases, Kafka):
                                          {"Content-Type": "application/json"}, method=method)
         urllib.request.urlopen(request, timeout=START_TIMEOUT).close()
 
+    def wait_until_streaming(self):
+        is_streaming = "EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')"
+        wait_until(lambda: self.source.value(is_streaming) == "t", START_TIMEOUT, "Debezium did not start")
+
+    def wait_until_stopped(self):
+        is_reading = "EXISTS (SELECT FROM pg_replication_slots WHERE active)"
+        wait_until(lambda: self.source.value(is_reading) == "f", START_TIMEOUT, "Debezium did not stop")
+
+    @contextmanager
+    def sender_stopped(self):
+        """The worker's JVM keeps running, and stays warm. A connector that is only paused would keep reading the WAL."""
+        self.call_worker("PUT", f"/connectors/{self.connector_name}/stop")
+        try:
+            self.wait_until_stopped()
+            yield
+        finally:
+            self.call_worker("PUT", f"/connectors/{self.connector_name}/resume")
+
     @contextmanager
     def endpoints(self, mode, streams):
-        name = f"outbox_{time.monotonic_ns()}"
+        name = self.connector_name = f"outbox_{time.monotonic_ns()}"
         connector = {
             "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
             "plugin.name": "pgoutput",
@@ -194,17 +229,12 @@ class Debezium(TwoDatabases, Kafka):
         }
         tuning, self.poll_seconds = ({}, 2 * DEFAULT_POLL_SECONDS) if mode == "debezium-default" else (self.TUNING, 0)
         self.call_worker("PUT", f"/connectors/{name}/config", connector | tuning)
-
-        def is_streaming():
-            return self.source.value("EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')") == "t"
-
         try:
-            wait_until(is_streaming, START_TIMEOUT, "Debezium did not start")
+            self.wait_until_streaming()
             yield self.source.url, self.target.url, *self.addresses
         finally:
             self.call_worker("DELETE", f"/connectors/{name}")
-            wait_until(lambda: self.source.value("EXISTS (SELECT FROM pg_replication_slots WHERE active)") == "f",
-                       START_TIMEOUT, "Debezium did not stop")
+            self.wait_until_stopped()
             self.source.query("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
 
 
@@ -228,6 +258,30 @@ def fixed_rate(rate, share=1):
         system.check()
         return figures | costs | {TRANSACTION: figures["p50"], CPU_BETWEEN: figures[SERVER_CPU], MEMORY_BETWEEN: figures[MEMORY]}
     return run
+
+
+def first_record(client):
+    """Commits single records, each after a time in which no record was on its way."""
+    client.system.clean_up()
+    records = max(3, round(QUIET_RECORDS_PER_SECOND * client.seconds))
+    # The number of records ends this load, and its duration is only a limit.
+    share = records * 2 * QUIET_SECONDS / client.seconds
+    figures = client.run({"producers": 1, "appends": records, "quiet_seconds": QUIET_SECONDS}, share)
+    client.system.check()
+    return {FIRST_RECORD: figures[COMMITTED["p50"]], TRANSACTION: figures["p50"]}
+
+
+def backlog(client):
+    """Commits rows while the sender is stopped, and measures how fast they then reach the target."""
+    system, appends = client.system, round(BACKLOG_ROWS_PER_SECOND * client.seconds / MANY_PRODUCERS["producers"])
+    system.clean_up()
+    with system.sender_stopped():
+        load = MANY_PRODUCERS | {"backlog": "fill", "records": 1, "appends": appends, "seconds": WORKLOAD_TIMEOUT}
+        client.request(load, WORKLOAD_TIMEOUT + DRAIN_TIMEOUT)
+    report = client.request({"backlog": "drain"}, WORKLOAD_TIMEOUT)
+    memory = system.resident_bytes()
+    system.check()
+    return {RATE: report["drain_rate"], BACKLOG_ROWS: report["records"], MEMORY_BETWEEN: memory / MIB}
 
 
 def highest_transaction_rate(client):

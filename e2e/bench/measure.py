@@ -225,9 +225,11 @@ def comparisons(tools, baseline):
         return [(setup, tools, "") for setup, program in peers if program]
 
     logs = [(PyramidWithPushers, tools, ""), *installed((SyncedNats, tools.nats), (Kafka, tools.kafka), (Nats, tools.nats))]
+    databases = [(PyramidOutbox, tools, ""), *installed((Debezium, tools.debezium))]
     if baseline:
         logs.append((PyramidWithPushers, baseline, f"{BASELINE}-"))
-    return [(DATABASES, [(PyramidOutbox, tools, ""), *installed((Debezium, tools.debezium))]), (COMPARISON, logs)]
+        databases.append((PyramidOutbox, baseline, f"{BASELINE}-"))
+    return [(DATABASES, databases), (COMPARISON, logs)]
 
 
 def measure(recorder, rows, tools, baseline):

@@ -17,8 +17,8 @@ from cgroup import MemoryCgroup
 from comparison import (ATOMIC_RECORDS, BATCH_SIZE, BATCHES, BUSY, COMMITTED, COMPILING, DELIVERED, LINGER, MANY_PRODUCERS,
                         MEMORY, ONE_PRODUCER, QUIET, RATE, SATURATING, SECONDS as LOAD_SECONDS, SERVER_CPU, SYNCS, TOTAL_CPU,
                         PyramidWithPushers, highest_rate, steady)
-from databases import (CPU_BETWEEN, MEMORY_BETWEEN, SOURCE_CPU, SOURCE_WAL, TRANSACTION, fixed_rate,
-                       highest_transaction_rate)
+from databases import (BACKLOG_ROWS, CPU_BETWEEN, FIRST_RECORD, MEMORY_BETWEEN, QUIET_SECONDS, SOURCE_CPU, SOURCE_WAL,
+                       TRANSACTION, backlog, first_record, fixed_rate, highest_transaction_rate)
 from many_pods import COUNTS, UNITS as POD_UNITS, ManyPods
 from systems import Pyramid, PyramidReplicated, machine_seconds, pyramid_with
 
@@ -267,8 +267,12 @@ TRANSACTION_UNITS = COMMITTED_UNITS | {TRANSACTION: "ms", SOURCE_CPU: "µs", SOU
 DATABASES = [
     Row("databases-200", "200 transactions per second", fixed_rate(200, share=2), TRANSACTION_UNITS, combine=median),
     Row("databases-1000", "1,000 transactions per second", fixed_rate(1_000), TRANSACTION_UNITS, combine=median),
+    Row("databases-quiet", f"The first record after {QUIET_SECONDS} quiet seconds", first_record,
+        {FIRST_RECORD: "ms", TRANSACTION: "ms"}, combine=median),
     Row("databases-highest", "Highest rate without a backlog", highest_transaction_rate,
         {RATE: "/s"} | COMMITTED_UNITS | {MEMORY_BETWEEN: "MiB"}, combine=median),
+    Row("databases-backlog", "A backlog after the sender was stopped", backlog,
+        {RATE: "/s", BACKLOG_ROWS: "", MEMORY_BETWEEN: "MiB"}, combine=median),
 ]
 # The heaviest loads come last, so that their background work cannot disturb a latency.
 COMPARISON = [

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import postgresql
 from comparison import COMMITTED, DELIVERED, RATE, SYNCS
+from databases import FIRST_RECORD
 from many_pods import GOALS as POD_GOALS
 from replay import CLI, DECODED, PUSHER, REBUILD_TIME
 from rows import ARCHIVE, BASELINE, CHUNKS, OURS, P99_RISE, ROWS, values_of
@@ -25,18 +26,19 @@ FILE_BYTES, WRITE_BYTES = 512 << 20, 16 << 20
 BLOCK_BYTES, SYNC_SAMPLES = 4096, 500
 
 # The goal for a figure in every row that has it. The syncs leave room for background work and idle blocks.
-GOALS = {SYNCS: 1.1, CHUNKS: 250, ARCHIVE: 250, P99_RISE: 8}
+GOALS = {SYNCS: 1.1, CHUNKS: 250, ARCHIVE: 250, P99_RISE: 8, FIRST_RECORD: 15}
 GOALS |= {DECODED: 10, CLI: 1_000, PUSHER: 400, REBUILD_TIME: 2}
 GOALS |= POD_GOALS
 # Runs of one build differ by about this factor.
 NOISE = 1.1
 SYNCED_PEERS = ("kafka-synced", "nats-synced")
 # The baseline of each of Pyramid's columns.
-BASELINES = {OURS: BASELINE, "grpc": "baseline-grpc", "http": "baseline-http"}
+BASELINES = {OURS: BASELINE} | {it: f"{BASELINE}-{it}" for it in ("grpc", "http", "outbox-grpc", "outbox-http")}
 # In a row and a figure, one of Pyramid's columns must reach this multiple of the best of some others.
 RELATIVE_GOALS = [
     *((row, name, column, 1, ("debezium-synced",)) for column in ("outbox-grpc", "outbox-http")
       for row, name in (("databases-200", COMMITTED["p50"]), ("databases-1000", COMMITTED["p50"]), ("databases-highest", RATE))),
+    *(("databases-backlog", RATE, column, 2, ("debezium-synced",)) for column in ("outbox-grpc", "outbox-http")),
     ("batches", RATE, "grpc", 1, ("kafka-synced",)),
     ("producers", RATE, "http", 1.2, SYNCED_PEERS),
     ("producers", RATE, "grpc", 2, ("nats-synced",)),

@@ -24,7 +24,8 @@ DATABASE_COLUMNS = {"outbox-grpc": "Pyramid's outbox, gRPC", "outbox-http": "Pyr
                     "debezium-default": "Debezium, default"}
 COLUMNS = {OURS: "Measured", **DATABASE_COLUMNS, "grpc": "Pyramid, gRPC", "http": "Pyramid, HTTP", "kafka-synced": "Kafka, synced",
            "nats-synced": "NATS, synced", "kafka-default": "Kafka, default", "nats-default": "NATS, default",
-           BASELINE: "Baseline", "baseline-grpc": "Baseline, gRPC", "baseline-http": "Baseline, HTTP"}
+           BASELINE: "Baseline", "baseline-grpc": "Baseline, gRPC", "baseline-http": "Baseline, HTTP",
+           "baseline-outbox-grpc": "Baseline's outbox, gRPC", "baseline-outbox-http": "Baseline's outbox, HTTP"}
 # The page describes one commit, so the baseline is only in results.json.
 PUBLISHED = [it for it in COLUMNS if not it.startswith(BASELINE)]
 # The summary of the comparison has these figures of its rows.
@@ -44,7 +45,8 @@ def markdown(titles, lines):
 
 
 def table(results, rows, columns):
-    """Leaves out the columns that none of the rows has."""
+    """Leaves out the rows that were not measured, and the columns that none of the rows has."""
+    rows = [row for row in rows if row.name in results["rows"]]
     columns, lines = [it for it in columns if any(it in results["rows"][row.name] for row in rows)], []
     for row in rows:
         cells = results["rows"][row.name]
@@ -131,7 +133,9 @@ def main():
         sys.exit(f"{arguments.results} lacks the commit or the rows; run `make bench-publish` in a git checkout")
     if results.get("is_quick"):
         sys.exit(f"{arguments.results} was measured without a warm-up; run `make bench-publish`")
-    if missing := " ".join(it for it, row in ROWS.items() if it not in results["rows"] or lacks_runs(results, row)):
+    # The published results lack the rows that were added after their run.
+    required = results["rows"] if arguments.results.resolve() == RESULTS else ROWS
+    if missing := " ".join(it for it in required if it not in results["rows"] or lacks_runs(results, ROWS[it])):
         sys.exit(f'{arguments.results} lacks rows, or some of their {RUN_COUNT} runs; run `make bench-publish ROWS="{missing}"`')
     for path, content in files(results).items():
         if not arguments.check:

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"net/http"
 	"slices"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -80,8 +81,9 @@ func (s *services) project(records []record, begin func(pgx.Tx) (bool, error), f
 		return finish(transaction)
 	})
 	if err == nil && isApplied {
+		committed := time.Now()
 		for _, r := range records {
-			s.generator.receive(r)
+			s.generator.receiveAt(r, committed)
 		}
 	}
 	return err

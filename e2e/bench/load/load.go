@@ -1,8 +1,11 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"math"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"syscall"
@@ -16,11 +19,13 @@ const (
 	backlogRecordsMax = 20_000
 	// Due times are multiples of this, so that high rates do not spend the cores on waking up.
 	tick = 250 * time.Microsecond
-	// A record that has not arrived this long after the last acknowledgement counts as lost.
+	// After the last acknowledgement, the missing records count as lost if none arrives for this long.
 	deliveryTimeout = 30 * time.Second
 	// A new cluster refuses to create a stream until its servers have found each other.
 	clusterTimeout = 120 * time.Second
 	retryInterval  = 50 * time.Millisecond
+	// A quiet time is longer by up to the longest interval at which a system polls, so that no poll is in step with it.
+	quietJitterMax = 500 * time.Millisecond
 )
 
 // A load has either producers, each with one append in flight, or a fixed rate of appends per second.
@@ -29,6 +34,10 @@ type load struct {
 	Seconds                  float64
 	// If this is set, each producer stops after so many appends.
 	Appends int
+	// Before each append, a producer waits until the consumer has all records, and then for this long.
+	QuietSeconds float64 `json:"quiet_seconds"`
+	// A backlog takes two loads. "fill" appends while delivery is stopped, and "drain" waits for those records.
+	Backlog string
 	// Pyramid's gRPC client divides the keys among this many calls, or else uses one.
 	Calls int
 	// A fixed rate is abandoned once the consumer is this far behind it.
@@ -36,6 +45,17 @@ type load struct {
 	kafkaSetting
 	// Whether NATS gets the records of an append as an atomic batch, or one by one.
 	IsAtomic bool `json:"is_atomic"`
+}
+
+// missingMax returns how many records the consumer may lack before the producers pause.
+func (l load) missingMax() int {
+	switch {
+	case l.Backlog == "fill":
+		return math.MaxInt
+	case l.QuietSeconds > 0:
+		return 0
+	}
+	return backlogRecordsMax
 }
 
 // A producer starts an append, and calls done when it is acknowledged or has failed. All goroutines share it.
@@ -95,7 +115,10 @@ func (g *generator) send(load load, due time.Time, done func()) {
 
 // receive is the handler of every consumer.
 func (g *generator) receive(r record) {
-	now := time.Now()
+	g.receiveAt(r, time.Now())
+}
+
+func (g *generator) receiveAt(r record, now time.Time) {
 	number, isIntact := r.number()
 	g.mutex.Lock()
 	defer g.mutex.Unlock()
@@ -158,9 +181,12 @@ func (g *generator) runProducers(load load) {
 		for sent := 0; time.Since(g.begin).Seconds() < load.Seconds && (load.Appends == 0 || sent < load.Appends); {
 			if _, missing, err := g.progress(); err != nil {
 				break
-			} else if missing > backlogRecordsMax {
+			} else if missing > load.missingMax() {
 				time.Sleep(5 * time.Millisecond)
 				continue
+			}
+			if load.QuietSeconds > 0 {
+				time.Sleep(time.Duration(load.QuietSeconds*float64(time.Second)) + rand.N(quietJitterMax))
 			}
 			g.send(load, time.Now(), func() { acknowledged <- struct{}{} })
 			<-acknowledged
@@ -192,19 +218,20 @@ func (g *generator) runFixedRate(load load) bool {
 
 // run reports a failed append as a result, and a lost, repeated or changed record as an error.
 func (g *generator) run(load load, timeout time.Duration) (map[string]any, error) {
-	g.reset()
 	isComplete := true
-	if load.Rate > 0 {
+	switch {
+	case load.Backlog == "fill":
+		return g.fill(load)
+	case load.Backlog == "drain":
+	case load.Rate > 0:
+		g.reset()
 		isComplete = g.runFixedRate(load)
-	} else {
+	default:
+		g.reset()
 		g.runProducers(load)
 	}
-	for deadline := time.Now().Add(timeout); ; time.Sleep(time.Millisecond) {
-		if _, missing, _ := g.progress(); missing == 0 {
-			break
-		} else if time.Now().After(deadline) {
-			return nil, fmt.Errorf("the consumer lacks %d acknowledged records after %v", missing, timeout)
-		}
+	if err := g.waitForConsumer(timeout); err != nil {
+		return nil, err
 	}
 	g.mutex.Lock()
 	defer g.mutex.Unlock()
@@ -222,7 +249,55 @@ func (g *generator) run(load load, timeout time.Duration) (map[string]any, error
 		report["after_acknowledgement_ms"] = percentiles(g.timings, func(t timing) int64 { return t.delivered - t.acknowledged })
 		report["last_quarter_ms"] = percentiles(g.timings[len(g.timings)*3/4:], delivered)
 	}
+	if load.Backlog == "drain" {
+		rate, err := drainRate(g.timings)
+		report["drain_rate"] = rate
+		return report, errors.Join(err, g.deliveryError)
+	}
 	return report, g.deliveryError
+}
+
+// fill runs the producers while no record may arrive.
+func (g *generator) fill(load load) (map[string]any, error) {
+	g.reset()
+	g.runProducers(load)
+	delivered, missing, err := g.progress()
+	if delivered > 0 {
+		err = fmt.Errorf("the consumer got %d records of a backlog while delivery was stopped", delivered)
+	}
+	return map[string]any{"records": missing}, err
+}
+
+// waitForConsumer waits until the consumer has every acknowledged record, for as long as records keep arriving.
+func (g *generator) waitForConsumer(timeout time.Duration) error {
+	fewest, deadline := math.MaxInt, time.Time{}
+	for ; ; time.Sleep(time.Millisecond) {
+		switch _, missing, _ := g.progress(); {
+		case missing == 0:
+			return nil
+		case missing < fewest:
+			fewest, deadline = missing, time.Now().Add(timeout)
+		case time.Now().After(deadline):
+			return fmt.Errorf("the consumer lacks %d acknowledged records after %v", missing, timeout)
+		}
+	}
+}
+
+// drainRate returns the records per second from the consumer's first commit to its last. That leaves out the start
+// of the sender, and so the records of the first commit do not count.
+func drainRate(timings []timing) (float64, error) {
+	byDelivery := func(a, b timing) int { return cmp.Compare(a.delivered, b.delivered) }
+	first, last := slices.MinFunc(timings, byDelivery).delivered, slices.MaxFunc(timings, byDelivery).delivered
+	if first == last {
+		return 0, errors.New("the backlog is too small for a rate, because it arrived in one commit")
+	}
+	later := 0
+	for _, timing := range timings {
+		if timing.delivered > first {
+			later++
+		}
+	}
+	return float64(later) / float64(last-first) * 1e6, nil
 }
 
 // percentiles are exact, and in milliseconds.

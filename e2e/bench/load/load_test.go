@@ -24,3 +24,14 @@ func TestOnlyExactDeliveryPasses(t *testing.T) {
 		}
 	}
 }
+
+func TestDrainRateStartsAtTheFirstCommit(t *testing.T) {
+	const second = 1_000_000
+	timings := []timing{{delivered: 7 * second}, {delivered: 7 * second}, {delivered: 9 * second}, {delivered: 8 * second}, {delivered: 9 * second}}
+	if rate, err := drainRate(timings); rate != 1.5 || err != nil {
+		t.Errorf("got %v records per second and the error %v", rate, err)
+	}
+	if _, err := drainRate(timings[:2]); err == nil {
+		t.Error("a single commit has a rate")
+	}
+}
