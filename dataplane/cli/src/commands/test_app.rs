@@ -1,48 +1,46 @@
 //! `pyramid test-app`: checks that an application's handler follows the push protocol.
 //!
-//! The [`rules`] name the checks in [`sequences`], [`races`] and [`faults`]. Those send their pushes
-//! through a [`probe`], which uses the pusher's own client, to the application in the [`setup`].
+//! The [`rules`] name the checks in [`sequences`], [`races`], [`faults`] and [`deletions`]. Those send
+//! their pushes through a [`probe`], which uses the pusher's own client, to the application in the
+//! [`setup`]. The records are made from the user's [`samples`].
 //!
 //! A check fails only on evidence that a correct handler cannot produce at any speed. Timing decides
 //! only whether that evidence appears.
 
+mod deletions;
 mod faults;
+mod input;
 mod probe;
 mod races;
 mod rules;
+mod samples;
 mod sequences;
 mod setup;
 
-use anyhow::ensure;
-use prost::Message as _;
-use pyramid_protocol::pb::v1 as pb;
 use serde::Serialize;
 
+use self::input::SampleArgs;
 use self::probe::{CheckResult, Failure, Probe, Verdict};
 use self::rules::{RULES, Rule, SURVIVAL};
 use self::setup::Setup;
 use crate::exit::{EXIT_INCOMPLETE, EXIT_PROBLEMS, ProblemsError};
-use crate::files::InputFile;
 use crate::output::{Output, ignore_closed, pluralize, print_notice};
-use crate::records::input::{InputSource, LineFormat, LineRules, LineStream};
-
-/// The number of samples that are read. A run applies fewer records than this.
-const SAMPLES_MAX: usize = 10_000;
-/// No further samples are read once they have this size.
-const SAMPLES_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   pyramid test-app 50051 --record '{\"order\":{i}}'
   pyramid test-app http://127.0.0.1:8081/ --file orders.jsonl
+  pyramid test-app 50051 --key '{i}' --record '{\"cents\":1}' --record ''
   pyramid test-app 50051 50052 --file orders.jsonl --bad-record x --count-command ./count --restart ./restart
 
 THIS WRITES TO THE APPLICATION'S DATABASE: up to 10,000 sample records, and several hundred
 positions. Use a test database. No Writer or pusher is needed.
 
-The samples are used in turn, and {i} in a value becomes a number that is never repeated. Put it
-into ids that must be unique, and into the field that your producer uses as the key.
+The samples are used in turn, and {i} in a key or a value becomes a number that is never repeated.
+Put it into ids that must be unique, and into the field that your producer uses as the key. A
+record goes only to the shard of its key. If no sample has a key, {i} is the key in shards. A sample
+with a key and an empty value is a deletion event, which adds two rules.
 
 Each rule is reported as PASS, FAIL or NOT CHECKED. Only the last example checks every rule.
 
@@ -53,21 +51,8 @@ Exit codes:
   3   A rule failed
   4   No rule failed, but some were not checked")]
 pub(crate) struct Args {
-    /// Value of a record that the application accepts. Can be repeated.
-    #[arg(
-        long = "record",
-        value_name = "VALUE",
-        required_unless_present = "file"
-    )]
-    records: Vec<String>,
-
-    /// File with the value of one such record per line. `-` is standard input.
-    #[arg(long, value_name = "FILE", conflicts_with = "records")]
-    file: Option<InputFile>,
-
-    /// The lines are whole records, as `pyramid stream read --output json` prints them.
-    #[arg(long)]
-    import: bool,
+    #[command(flatten)]
+    samples: SampleArgs,
 
     #[command(flatten)]
     setup: Setup,
@@ -116,14 +101,13 @@ impl RuleReport {
 
 /// Checks all rules, prints the report and returns the exit code.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
-    let samples = read_samples(&args).await?;
     let setup = &args.setup;
+    let mut probe = Probe::new(setup, args.samples.read().await?)?;
     setup.ensure_distinct_targets().await?;
     print_notice(&format!(
         "warning: this writes sample records and positions to the database of the application at {}",
         setup.target
     ));
-    let mut probe = Probe::new(setup, samples)?;
     probe.wait_until_reachable().await?;
     let mut reports: Vec<RuleReport> = Vec::new();
     for rule in RULES {
@@ -131,7 +115,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
         let (state, message) = match check(rule, &mut probe, setup).await {
             Ok(Verdict::Pass) => (RuleState::Ok, String::new()),
             Ok(Verdict::NotApplicable) => continue,
-            Ok(Verdict::NotChecked(advice)) => (RuleState::NotChecked, advice),
+            Ok(Verdict::NotChecked(advice)) | Err(Failure::Unchecked(advice)) => {
+                (RuleState::NotChecked, advice)
+            }
             Err(Failure::Unprepared(_)) if has_failed => (
                 RuleState::NotChecked,
                 "first fix the failed rules".to_owned(),
@@ -175,16 +161,23 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
 async fn check(rule: &Rule, probe: &mut Probe, setup: &Setup) -> CheckResult {
     let counted_before = setup.count().await?;
     let accepted_before = probe.accepted_records;
+    probe.has_pushed_deletions = false;
     let verdict = (rule.check)(probe, setup).await?;
     if !matches!(verdict, Verdict::Pass) {
         return Ok(verdict);
     }
     let accepted = probe.accepted_records - accepted_before;
-    if let Some(applied) = setup.count_since(counted_before).await?
+    if !probe.has_pushed_deletions
+        && let Some(applied) = setup.count_since(counted_before).await?
         && applied != i128::from(accepted)
     {
+        let hint = if probe.samples.repeats_keys() && applied < i128::from(accepted) {
+            "; the samples repeat their keys, so to count rows, pass --key with {i} in it"
+        } else {
+            ""
+        };
         return Err(Failure::Broken(format!(
-            "the application accepted {}, but --count-command changed by {applied}",
+            "the application accepted {}, but --count-command changed by {applied}{hint}",
             pluralize(accepted, "record")
         )));
     }
@@ -222,46 +215,4 @@ fn print_summary(reports: &[RuleReport]) -> u8 {
         print_notice(&format!("Not checked: {check}: {message}"));
     }
     exit_code
-}
-
-async fn read_samples(args: &Args) -> anyhow::Result<Vec<pb::Record>> {
-    let format = if args.import {
-        LineFormat::Records
-    } else {
-        LineFormat::Text
-    };
-    let rules = LineRules::new(format, pyramid_protocol::limits::RECORD_BYTES_MAX);
-    let source = args.file.clone().map(InputSource::File);
-    let source = source.unwrap_or_else(|| InputSource::Lines(args.records.clone()));
-    let mut input = LineStream::open(source, rules).await?;
-    let mut samples = Vec::new();
-    let mut bytes = 0;
-    let mut anomaly = None;
-    while samples.len() < SAMPLES_MAX
-        && bytes < SAMPLES_BYTES_MAX
-        && let Some(lines) = input.next().await
-    {
-        let lines = lines?
-            .into_iter()
-            .filter(|line| !line.erased && (args.file.is_none() || !line.value.is_empty()));
-        for line in lines {
-            anomaly = anomaly.or_else(|| Some((line.number, line.anomaly()?)));
-            let sample = pb::Record {
-                key: line.key,
-                value: line.value,
-                headers: line.headers,
-                erased: false,
-            };
-            bytes += sample.encoded_len();
-            samples.push(sample);
-        }
-    }
-    if let Some((number, anomaly)) = anomaly {
-        print_notice(&format!(
-            "line {number} {anomaly}, which is part of the sample; use `dos2unix` to remove it from \
-             a file"
-        ));
-    }
-    ensure!(!samples.is_empty(), "there is no sample record");
-    Ok(samples)
 }

@@ -7,9 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
-use pyramid_protocol::{Batch, Offset, Records};
 use pyramid_pusher::application::Error;
-use pyramid_runtime::{Clock, SystemClock};
 use tokio::time::{Instant, sleep};
 
 use super::probe::{
@@ -60,7 +58,7 @@ async fn unstorable_position(probe: &mut Probe) -> Result<(), Failure> {
 }
 
 /// Sends a push that may fail in any way, and checks that the position moves only if it is accepted.
-async fn send_faulty(
+pub(super) async fn send_faulty(
     probe: &mut Probe,
     fault: &str,
     stream: &mut TestStream,
@@ -162,7 +160,7 @@ pub(super) async fn rejection(probe: &mut Probe, setup: &Setup) -> CheckResult {
             "pass --bad-record and --count-command, or --never-rejects if no record is bad";
         return Ok(Verdict::NotChecked(advice.to_owned()));
     };
-    let bad = Records::from_values([bad]).context("encode --bad-record")?;
+    let bad = probe.samples.with_value(bad);
     let mut stream = probe.started_stream(1).await?;
     let counted_before = setup.count().await?;
     if passes_bad_record(probe, &mut stream, &bad, 0, 0).await? {
@@ -189,17 +187,17 @@ pub(super) async fn rejection(probe: &mut Probe, setup: &Setup) -> CheckResult {
 async fn passes_bad_record(
     probe: &mut Probe,
     stream: &mut TestStream,
-    bad: &Records,
+    bad: &pb::Record,
     samples_before: u8,
     samples_after: u8,
 ) -> Result<bool, Failure> {
     let bad_offset = stream.at.offset + u64::from(samples_before);
     let end = bad_offset + 1 + u64::from(samples_after);
-    let mut samples: Vec<u64> = (stream.at.offset..end).collect();
-    samples.retain(|offset| *offset != bad_offset);
-    let mut push = probe.records_at(stream, stream.at, &samples, end)?;
-    let batch = Batch::new(Offset::new(bad_offset), SystemClock.wall_ms(), bad);
-    push.batches.insert(samples_before.into(), batch.encode());
+    let offsets = (stream.at.offset..end).filter(|offset| *offset != bad_offset);
+    let mut records = probe.samples_at(stream, offsets)?;
+    records.insert(samples_before.into(), (bad_offset, bad.clone()));
+    let push = probe.push_of(stream, stream.at, &records, end);
+    let push = push.context("encode --bad-record")?;
     let result = send_faulty(probe, "--bad-record", stream, push).await?;
     if let Some(PushResult::Rejected(pb::Rejected { offset, .. })) = result
         && offset != bad_offset
@@ -222,7 +220,7 @@ pub(super) async fn duplicate(probe: &mut Probe, setup: &Setup) -> CheckResult {
     let mut stream = probe.started_stream(1).await?;
     let counted_before = setup.count().await?;
     let accepted_before = probe.accepted_records;
-    probe.repeat_sample();
+    probe.samples.repeat();
     let push = probe.records(&stream, stream.at, 1)?;
     send_faulty(probe, "a copy of the last record", &mut stream, push).await?;
     if setup.count_since(counted_before).await? == Some(0) {

@@ -9,12 +9,13 @@ use pyramid_protocol::limits::PROBE_OFFSET;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::shard::position_name;
-use pyramid_protocol::{Batch, KeyHash, Offset, Records, Shard};
+use pyramid_protocol::{Batch, Offset, Records, Shard};
 use pyramid_pusher::application::{ApplicationClient, Error};
 use pyramid_runtime::net::TcpConnect;
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
 use tokio::time::{Instant, sleep};
 
+use super::samples::{MissingSample, Samples};
 use super::setup::Setup;
 
 /// The largest stream id, which a 32-bit column or a float of low precision does not hold.
@@ -46,6 +47,8 @@ pub(super) enum Failure {
     Broken(String),
     /// The application did not accept the ordinary pushes that prepare the rule.
     Unprepared(String),
+    /// The arguments do not allow the rule to be checked. The text says what to pass.
+    Unchecked(String),
     /// An instance no longer listens. The error names its address.
     Died(Error),
     /// No rule can be checked.
@@ -58,12 +61,25 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
+impl From<MissingSample> for Failure {
+    fn from(missing: MissingSample) -> Self {
+        Self::Unchecked(missing.to_string())
+    }
+}
+
+/// The reason with which the application has rejected a sample.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the application rejected a sample: {0}; pass samples that it accepts, with {{i}} in unique ids"
+)]
+pub(super) struct RejectedSample(pub(super) String);
+
 impl Failure {
     /// Marks a failure as one of a rule's preparation, which an earlier rule has checked.
     pub(super) fn unprepared(self) -> Self {
         match self {
             Self::Broken(detail) => Self::Unprepared(detail),
-            Self::Unprepared(_) | Self::Died(_) | Self::Fatal(_) => self,
+            Self::Unprepared(_) | Self::Unchecked(_) | Self::Died(_) | Self::Fatal(_) => self,
         }
     }
 
@@ -71,7 +87,7 @@ impl Failure {
     pub(super) fn while_starting(self) -> Self {
         match self {
             Self::Died(error) => Self::Fatal(anyhow!(error)),
-            Self::Broken(_) | Self::Unprepared(_) | Self::Fatal(_) => self,
+            Self::Broken(_) | Self::Unprepared(_) | Self::Unchecked(_) | Self::Fatal(_) => self,
         }
     }
 }
@@ -115,15 +131,14 @@ pub(super) struct Probe {
     pub(super) has_shared_database: bool,
     /// Clients of both instances in turn.
     rivals: Vec<ApplicationClient>,
-    samples: Vec<pb::Record>,
+    pub(super) samples: Samples,
     stream_prefix: String,
     stream_count: usize,
-    /// The value of `{i}` in the first record. It fits a 32-bit column.
-    first_number: usize,
-    record_count: usize,
     pub(super) timeout: Duration,
     /// The number of records that the application should have applied.
     pub(super) accepted_records: u64,
+    /// Whether the current rule has pushed deletion events, whose effect on the count is unknown.
+    pub(super) has_pushed_deletions: bool,
 }
 
 pub(super) fn position(offset: u64) -> pb::Position {
@@ -151,13 +166,12 @@ impl Probe {
             second_client: client(second_target)?,
             has_shared_database: false,
             rivals: rivals.map(client).collect::<Result<_, _>>()?,
-            samples,
+            samples: Samples::new(samples, random)?,
             stream_prefix: format!("test-app-{random:08x}"),
             stream_count: 0,
-            first_number: (random >> 2) as usize + (1 << 29),
-            record_count: 0,
             timeout: setup.timeout,
             accepted_records: 0,
+            has_pushed_deletions: false,
         })
     }
 
@@ -225,18 +239,28 @@ impl Probe {
         stream: &TestStream,
         base: pb::Position,
         count: u64,
-    ) -> anyhow::Result<pb::PushRequest> {
+    ) -> Result<pb::PushRequest, Failure> {
         let end = base.offset + count;
-        let offsets: Vec<u64> = (base.offset..end).collect();
-        self.records_at(stream, base, &offsets, end)
+        let records = self.samples_at(stream, base.offset..end)?;
+        Ok(self.push_of(stream, base, &records, end)?)
     }
 
-    /// Returns a push up to `end` that has the next samples at `offsets`, at most two to a batch.
-    pub(super) fn records_at(
+    /// Returns the next sample for each offset.
+    pub(super) fn samples_at(
         &mut self,
         stream: &TestStream,
+        offsets: impl IntoIterator<Item = u64>,
+    ) -> Result<Vec<(u64, pb::Record)>, MissingSample> {
+        let with_sample = |offset| Ok((offset, self.samples.next(stream.shard)?));
+        offsets.into_iter().map(with_sample).collect()
+    }
+
+    /// Returns a push up to `end` that has these records at their offsets, at most two to a batch.
+    pub(super) fn push_of(
+        &self,
+        stream: &TestStream,
         base: pb::Position,
-        offsets: &[u64],
+        records: &[(u64, pb::Record)],
         end: u64,
     ) -> anyhow::Result<pb::PushRequest> {
         let mut push = self.empty(
@@ -247,50 +271,19 @@ impl Probe {
                 ..base
             },
         );
-        for batch in offsets
-            .chunk_by(|a, b| a + 1 == *b)
+        for batch in records
+            .chunk_by(|(a, _), (b, _)| a + 1 == *b)
             .flat_map(|run| run.chunks(2))
         {
-            let Some(&first) = batch.first() else {
+            let Some(&(first, _)) = batch.first() else {
                 continue;
             };
-            let records: Vec<_> = batch.iter().map(|_| self.sample(stream.shard)).collect();
+            let records: Vec<_> = batch.iter().map(|(_, record)| record.clone()).collect();
             let records = Records::encode(&records)?;
             push.batches
                 .push(Batch::new(Offset::new(first), SystemClock.wall_ms(), &records).encode());
         }
         Ok(push)
-    }
-
-    /// Makes the next sample a copy of the last one, with the same key and the same `{i}`.
-    pub(super) fn repeat_sample(&mut self) {
-        self.record_count = self.record_count.saturating_sub(1);
-    }
-
-    /// Returns the next sample. In a shard, it has a key of that shard: its own if possible.
-    fn sample(&mut self, shard: Shard) -> pb::Record {
-        let is_in_shard = |key: &[u8]| shard.contains(KeyHash::of(key));
-        let (used, unused) = self
-            .samples
-            .split_at(self.record_count % self.samples.len());
-        let skipped = unused
-            .iter()
-            .chain(used)
-            .position(|it| it.key.is_empty() || is_in_shard(&it.key));
-        self.record_count += skipped.unwrap_or(0);
-        let sample = self.samples.get(self.record_count % self.samples.len());
-        let mut record = sample.cloned().unwrap_or_default();
-        let number = (self.first_number + self.record_count).to_string();
-        if let Ok(text) = str::from_utf8(&record.value) {
-            record.value = text.replace("{i}", &number).into();
-        }
-        if shard != Shard::WHOLE && (record.key.is_empty() || !is_in_shard(&record.key)) {
-            let mut keys = (0..u32::MAX).map(|number| format!("key-{number}"));
-            let key = keys.find(|key| is_in_shard(key.as_bytes()));
-            record.key = key.unwrap_or_default().into();
-        }
-        self.record_count += 1;
-        record
     }
 
     /// Pushes records until the application has accepted `count` more.
@@ -312,12 +305,36 @@ impl Probe {
         offsets: &[u64],
         end: u64,
     ) -> Result<(), Failure> {
-        let mut left = offsets.to_vec();
+        let records = self.samples_at(stream, offsets.iter().copied())?;
+        self.deliver_records(what, stream, records, end).await
+    }
+
+    /// Pushes these records at the next offsets, until the application has accepted all of them.
+    pub(super) async fn deliver_next(
+        &mut self,
+        what: &str,
+        stream: &mut TestStream,
+        records: &[pb::Record],
+    ) -> Result<(), Failure> {
+        let end = stream.at.offset + records.len() as u64;
+        let records = (stream.at.offset..end).zip(records.iter().cloned());
+        self.deliver_records(what, stream, records.collect(), end)
+            .await
+    }
+
+    async fn deliver_records(
+        &mut self,
+        what: &str,
+        stream: &mut TestStream,
+        mut left: Vec<(u64, pb::Record)>,
+        end: u64,
+    ) -> Result<(), Failure> {
+        let count = left.len() as u64;
         while stream.at.offset < end {
-            let push = self.records_at(stream, stream.at, &left, end)?;
+            let push = self.push_of(stream, stream.at, &left, end)?;
             // An application may accept only the first records of a push.
             let is_boundary =
-                |at: u64| at == end || left.iter().any(|it| [*it, it + 1].contains(&at));
+                |at: u64| at == end || left.iter().any(|(it, _)| [*it, it + 1].contains(&at));
             match self.send(what, &push).await? {
                 Reply::Accepted(Some(at))
                     if at.offset > stream.at.offset
@@ -338,9 +355,9 @@ impl Probe {
                     return Err(mismatch(what, Reply::Accepted(push.next), reply));
                 }
             }
-            left.retain(|offset| *offset >= stream.at.offset);
+            left.retain(|(offset, _)| *offset >= stream.at.offset);
         }
-        self.accepted_records += offsets.len() as u64;
+        self.accepted_records += count;
         Ok(())
     }
 
@@ -531,10 +548,7 @@ impl Probe {
                     if push.batches.is_empty() {
                         return Err(Failure::Broken(format!("{what} was rejected: {reason}")));
                     }
-                    let advice = "pass samples that it accepts, with {i} in unique ids";
-                    return Err(
-                        anyhow!("the application rejected a sample: {reason}; {advice}").into(),
-                    );
+                    return Err(Failure::Fatal(RejectedSample(reason).into()));
                 }
                 // The client has replaced a response of `pyramid_finish` with its result.
                 Ok(None | Some(PushResult::SqlResponse(_))) => {
@@ -577,7 +591,9 @@ impl Probe {
         match self.ask_each_instance(is_starting).await {
             Ok(()) => Ok(()),
             // Every rule would fail for the same reason, such as a wrong path.
-            Err(Failure::Broken(detail) | Failure::Unprepared(detail)) => Err(anyhow!(detail)),
+            Err(
+                Failure::Broken(detail) | Failure::Unprepared(detail) | Failure::Unchecked(detail),
+            ) => Err(anyhow!(detail)),
             Err(Failure::Died(error)) => Err(anyhow!(error)),
             Err(Failure::Fatal(error)) => Err(error),
         }

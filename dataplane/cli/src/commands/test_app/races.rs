@@ -111,7 +111,7 @@ pub(super) async fn shard_updates(probe: &mut Probe) -> CheckResult {
 
 async fn parallel_shards(
     probe: &mut Probe,
-    next_push: fn(&mut Probe, &TestStream) -> anyhow::Result<pb::PushRequest>,
+    next_push: fn(&mut Probe, &TestStream) -> Result<pb::PushRequest, Failure>,
 ) -> CheckResult {
     let stream = probe.started_stream(0).await?;
     let mut shards = split(probe, &stream, RIVALS)

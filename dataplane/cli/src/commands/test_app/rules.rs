@@ -6,7 +6,7 @@ use futures::future::LocalBoxFuture;
 use super::probe::{CheckResult, Probe};
 use super::setup::Requirement::{self, CountCommand, SecondTarget};
 use super::setup::Setup;
-use super::{faults, races, sequences};
+use super::{deletions, faults, races, sequences};
 
 pub(super) struct Rule {
     pub(super) name: &'static str,
@@ -230,6 +230,22 @@ pub(super) const RULES: &[Rule] = &[
         fix: "Keep the position in the database, and commit before you respond.",
         needs: &[],
         check: |probe, setup| Box::pin(faults::restart(probe, setup.restart.as_deref())),
+    },
+    // These come last, because an application may ignore later records of a deleted key.
+    Rule {
+        name: "Deletion events are accepted",
+        fix: "A record with a key and an empty value deletes that key. Check for it before you parse \
+              the value, and accept it also if you have no data for the key.",
+        needs: &[],
+        check: |probe, _| Box::pin(deletions::accepted(probe)),
+    },
+    Rule {
+        name: "A deletion takes effect in order, and only with its push",
+        fix: "Apply deletion events in the order of the records, and in the transaction that stores \
+              the position. If you write a push with one statement, drop a key's earlier records \
+              from it at the key's deletion.",
+        needs: &[CountCommand],
+        check: |probe, setup| Box::pin(deletions::effects(probe, setup)),
     },
     SURVIVAL,
 ];

@@ -27,7 +27,7 @@ pub(super) struct Setup {
     pub(super) second_target: Option<Target>,
 
     /// Value of a record that the application rejects or fails on, ideally because its database
-    /// refuses it.
+    /// refuses it. The record gets the key and the headers of a sample.
     #[arg(long, value_name = "VALUE", requires = "count_command")]
     pub(super) bad_record: Option<String>,
 
