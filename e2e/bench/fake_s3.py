@@ -30,6 +30,10 @@ from contextlib import suppress
 LISTING_LEN_MAX = 1_000
 
 
+def suffix_of(key: str) -> str:
+    return "." + key.rpartition(".")[2]
+
+
 class Store:
     def __init__(self, tls):
         self.tls, self.lock = tls, threading.Lock()
@@ -72,14 +76,14 @@ class Store:
         respond(tunnel, status, extra, body)
 
     def handle(self, method, key, query, headers, body):
-        kind = f"{method} {key[-4:]}"
+        kind = f"{method} {suffix_of(key)}"
         self.requests[kind] += 1
         self.bytes[kind] += len(body)
         if not key:
             return 200, "", self.list(dict(urllib.parse.parse_qsl(query)))
         found = self.objects.get(key)
         if method == "DELETE":
-            self.counts[key[-4:]] -= self.objects.pop(key, None) is not None
+            self.counts[suffix_of(key)] -= self.objects.pop(key, None) is not None
             return 204, "", b""
         if method == "PUT":
             return self.put(key, found, headers, body)
@@ -96,7 +100,7 @@ class Store:
             return 412, "", error("PreconditionFailed")
         if found is None:
             bisect.insort(self.keys, key)
-            self.counts[key[-4:]] += 1
+            self.counts[suffix_of(key)] += 1
         self.objects[key] = body
         return 200, f"ETag: {etag(body)}\r\n", b""
 
@@ -118,7 +122,7 @@ class Store:
             self.request_seconds, self.bytes_per_second = speed
         if added := request.get("objects"):
             self.objects.update(dict.fromkeys(added, request["length"]))
-            self.counts.update(key[-4:] for key in added)
+            self.counts.update(suffix_of(key) for key in added)
             self.keys = sorted(self.objects)
         return json.dumps({"objects": self.counts, "requests": self.requests, "bytes": self.bytes}).encode()
 

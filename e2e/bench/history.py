@@ -147,13 +147,13 @@ def measure_trim(tools, arguments):
         stream.next_offset = stream.shipped_offset = count
         spread = hashlib.sha256(struct.pack("<Q", stream.id)).hexdigest()[:2]
         prefix = f"{state.cluster_id.hex()}/c/{spread}/{stream.id:016}"
-        writer.control(objects=[f"{prefix}/{it:020}-{1:020}-{it:016x}.pyc" for it in range(count)], length=CHUNK_BYTES)
+        writer.control(objects=[f"{prefix}/{it:020}-{1:020}-{it:016x}.chunk" for it in range(count)], length=CHUNK_BYTES)
 
     def median_ms():
         return writer.append(seconds=10, records=1, in_flight=1, rate=200)["latency_ms"]["p50"]
 
     def count_gets():
-        return sum(count for name, count in writer.control()["requests"].items() if name in ("GET .pyi", "GET .pyc"))
+        return sum(count for name, count in writer.control()["requests"].items() if name in ("GET .page", "GET .chunk"))
 
     with Writer(tools) as writer:
         writer.stream("create", "large")
@@ -169,10 +169,10 @@ def measure_trim(tools, arguments):
         requests, usual = count_gets() - before, median_ms()
         writer.stream("trim", "large", count, "--yes")
         trimming = median_ms()
-        wait_until(lambda: writer.control()["objects"][".pyc"] < count - 1_000)
-        left = writer.control()["objects"][".pyc"]
+        wait_until(lambda: writer.control()["objects"][".chunk"] < count - 1_000)
+        left = writer.control()["objects"][".chunk"]
         deleting = median_ms()
-        rate = (left - writer.control()["objects"][".pyc"]) / 10
+        rate = (left - writer.control()["objects"][".chunk"]) / 10
         print_line(["chunks", "extra requests of a read", "median append", "after the trim", "during the deletion",
                     "deletions", "peak memory"])
         print_line(["---"] * 7)
@@ -211,7 +211,7 @@ def measure_slow(tools, arguments):
         for seals in range(step, arguments.seals + 1, step):
             list(pool.map(fill, names))
             wait_until(lambda: writer.count_shipped(names) == SLOW_STREAMS)
-            wait_until(lambda: writer.control()["objects"][".pyc"] == count_chunks() < 50 * SLOW_STREAMS)
+            wait_until(lambda: writer.control()["objects"][".chunk"] == count_chunks() < 50 * SLOW_STREAMS)
             objects, mib = sum(writer.control(delay=0.015)["objects"].values()), writer.resident_bytes() >> 20
             print_line([f"{seals:,}", f"{count_chunks() / SLOW_STREAMS:.0f}", str(objects), f"{mib} MiB",
                         f"{max(map(replay, names)):.2f} s"])
@@ -245,7 +245,7 @@ def measure_erase(tools, arguments):
         for chunk in range(chunks):
             fill(chunk)
         assert info().chunk_count == chunks
-        stored_bytes = writer.control()["bytes"]["PUT .pyc"]
+        stored_bytes = writer.control()["bytes"]["PUT .chunk"]
         for affected in (0, chunks):
             before, start = writer.control(), writer.processor_seconds()
             keys = (f"--key={chunk}-0" for chunk in range(affected))
@@ -256,10 +256,10 @@ def measure_erase(tools, arguments):
             after, end = writer.control(), writer.processor_seconds()
             counts, moved = (Counter(after[it]) - Counter(before[it]) for it in ("requests", "bytes"))
             print_line([f"{affected} of {chunks}",
-                        *(f"{counts[f'{it} .pyc'] / chunks:.1f}" for it in ("GET", "PUT", "DELETE")),
-                        *(f"{moved[f'{it} .pyc'] / stored_bytes:.2f} TB" for it in ("GET", "PUT")),
+                        *(f"{counts[f'{it} .chunk'] / chunks:.1f}" for it in ("GET", "PUT", "DELETE")),
+                        *(f"{moved[f'{it} .chunk'] / stored_bytes:.2f} TB" for it in ("GET", "PUT")),
                         *(f"{(it - start) / 3600 * 1e12 / stored_bytes:.1f} h" for it in (scanned, end)),
-                        str(sum(count for kind, count in counts.items() if not kind.endswith(".pyc")))])
+                        str(sum(count for kind, count in counts.items() if not kind.endswith(".chunk")))])
 
 
 def main():

@@ -105,7 +105,7 @@ class History(Pyramid):
         return f"http://{local}/v1", f"http://{ops}/metrics"
 
     def chunk_gets(self):
-        return json.loads(request(f"{self.s3_url}/control"))["requests"].get("GET .pyc", 0)
+        return json.loads(request(f"{self.s3_url}/control"))["requests"].get("GET .chunk", 0)
 
     def modelled_rate(self, read):
         """Calls `read`, and returns the MB/s that it would reach at the real speed of S3."""

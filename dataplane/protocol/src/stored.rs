@@ -10,6 +10,20 @@ use prost::Message;
 
 use crate::pb::stored::v1 as stored;
 
+/// The feature level from which new chunks and index pages end in `.chunk` and `.page`. Before it,
+/// they end in `.pyc` and `.pyi`, which tools take for Python's files.
+pub const LONG_SUFFIX_LEVEL: u32 = 2;
+
+/// Returns the lowest feature level at which these references may be stored.
+#[must_use]
+pub fn required_level(chunks: &[stored::ChunkRef], pages: &[stored::PageRef]) -> u32 {
+    if chunks.iter().any(|it| it.long_suffix) || pages.iter().any(|it| it.long_suffix) {
+        LONG_SUFFIX_LEVEL
+    } else {
+        1
+    }
+}
+
 /// The reason why stored bytes must not be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {

@@ -118,6 +118,7 @@ impl State {
         match self.cluster_id {
             None => {
                 self.cluster_id = Some(cluster_id);
+                self.feature_level = self.feature_level.max(command.feature_level);
                 *change = Some(StateChange::Cluster);
             }
             Some(existing) if existing == cluster_id => {}

@@ -20,7 +20,7 @@ pub const CLUSTER_ID_LEN: usize = 16;
 /// About this many streams are visited in one round of a background task.
 const STREAMS_PER_ROUND: usize = 1_000;
 
-/// The feature level of a new cluster.
+/// The lowest feature level. `Bootstrap` can name a higher one.
 const FIRST_FEATURE_LEVEL: u32 = 1;
 
 /// The distance between the first node ids of two successive epochs.

@@ -41,7 +41,7 @@ use pyramid_protocol::{Offset, Records, StoredRecords, StreamId};
 pub const VERSION: u16 = 1;
 
 /// The newest feature level that this program can apply.
-pub const FEATURE_LEVEL_MAX: u32 = 1;
+pub const FEATURE_LEVEL_MAX: u32 = 2;
 
 /// A feature level with which tests exercise upgrades and rollbacks. Its only rule is that no
 /// stream can be created with the name [`TEST_RESERVED_NAME`].
@@ -500,12 +500,17 @@ impl Entry {
                 let command = command.command.ok_or(Error::UnknownPart {
                     what: "stored.v1.Command",
                 })?;
-                if let stored::command::Command::SetFeatureLevel(set) = &command
-                    && set.level > known
+                if let stored::command::Command::Bootstrap(stored::Bootstrap {
+                    feature_level: level,
+                    ..
+                })
+                | stored::command::Command::SetFeatureLevel(stored::SetFeatureLevel { level }) =
+                    command
+                    && level > known
                 {
                     return Err(Error::Unknown {
                         what: "feature level",
-                        found: set.level,
+                        found: level,
                         known,
                     });
                 }

@@ -301,6 +301,7 @@ pub fn object(generation: u64) -> Option<stored::ObjectRef> {
 pub fn bootstrap(byte: u8) -> Command {
     Command::Bootstrap(stored::Bootstrap {
         cluster_id: vec![byte; 16].into(),
+        feature_level: 0,
     })
 }
 

@@ -84,7 +84,10 @@ static INITIAL_STATE: LazyLock<State> = LazyLock::new(|| {
     let cluster_id = Bytes::from_static(&CLUSTER);
     command(
         &mut state,
-        Command::Bootstrap(stored::Bootstrap { cluster_id }),
+        Command::Bootstrap(stored::Bootstrap {
+            cluster_id,
+            feature_level: 0,
+        }),
     );
     let wrapped = stored::WrappedKey {
         kek_id: "k1".into(),

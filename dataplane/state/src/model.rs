@@ -531,9 +531,11 @@ impl StateModel {
             {
                 Err(ControlRefusal::ClusterMismatch)
             }
-            Command::Bootstrap(_) => {
+            Command::Bootstrap(bootstrap) => {
+                if !self.is_bootstrapped {
+                    self.level = bootstrap.feature_level.max(1);
+                }
                 self.is_bootstrapped = true;
-                self.level = self.level.max(1);
                 Ok(ControlOutcome::Bootstrapped)
             }
             Command::CreateStream(create) => self.create(index, create),

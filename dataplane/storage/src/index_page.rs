@@ -25,7 +25,7 @@ use crate::{
 /// are no chunks, if they exceed 4 MiB, or if `stream_key` lacks the generation of the last one.
 #[must_use]
 pub fn encrypt(
-    cluster_id: ClusterId,
+    names: &ObjectNames,
     stream_id: StreamId,
     intent: u64,
     chunks: &[ChunkRef],
@@ -42,7 +42,7 @@ pub fn encrypt(
     .encode_to_vec();
     let r = entropy.u64();
     let bytes = encrypted_object::encrypt(
-        &identity(cluster_id, stream_id, r),
+        &identity(names.cluster_id(), stream_id, r),
         &content,
         &keys,
         entropy,
@@ -54,6 +54,8 @@ pub fn encrypt(
         r,
         size,
         sha256,
+        // This lets the reference show which feature level the content of the page needs.
+        long_suffix: names.uses_long_suffix() || chunks.iter().any(|it| it.long_suffix),
         ..PageRef::default()
     }
     .with_chunks(chunks)?;
@@ -131,7 +133,7 @@ mod tests {
         };
         let chunks = [5, 6, 7].map(chunk);
         let rotated = key.clone().rotate(&entropy).unwrap();
-        let encrypt = |chunks| encrypt(names.cluster_id(), id, 9, chunks, &rotated, &entropy);
+        let encrypt = |chunks| encrypt(&names, id, 9, chunks, &rotated, &entropy);
         let (bytes, page) = encrypt(&chunks).unwrap();
         let name = names.parse_page(&names.page_of(id, &page)).unwrap();
         assert_eq!(

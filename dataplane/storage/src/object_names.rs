@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! <prefix>/<cluster id>/a/<epoch>-<first>-<last>-<term>-<r>.pya      archive of the log
-//! <prefix>/<cluster id>/c/<hh>/<stream id>/<base>-<intent>-<r>.pyc   chunk
-//! <prefix>/<cluster id>/c/<hh>/<stream id>/<last>-<intent>-<r>.pyi   index page
+//! <prefix>/<cluster id>/c/<hh>/<stream id>/<base>-<intent>-<r>.chunk chunk
+//! <prefix>/<cluster id>/c/<hh>/<stream id>/<last>-<intent>-<r>.page  index page
 //! <prefix>/<cluster id>/h/<epoch>-<node>-<four numbers>.pyh          hand-in receipt
 //! <prefix>/<cluster id>/k/<stream id>-<r>.pyk                        stream key and name
 //! <prefix>/<cluster id>/o/<epoch>.json                               owner file
@@ -19,7 +19,11 @@
 //! prefixes let the store spread its load. `r` is random for every upload attempt, so a delayed put
 //! can never overwrite a committed object. For snapshots and archive objects, it also
 //! authenticates the name.
+//!
+//! Chunks and pages from before [`LONG_SUFFIX_LEVEL`] end in `.pyc` and `.pyi`. An object is never
+//! renamed, so a stream can have both kinds of name.
 
+use pyramid_protocol::stored::LONG_SUFFIX_LEVEL;
 use pyramid_protocol::{Offset, StreamId, pb::stored::v1 as stored};
 use sha2::{Digest, Sha256};
 
@@ -37,6 +41,8 @@ pub struct ObjectNames {
     /// The prefix followed by the cluster id.
     root: String,
     cluster_id: ClusterId,
+    /// Whether new chunks and pages get the long suffixes.
+    long_suffix: bool,
 }
 
 /// The fields of a chunk's object key.
@@ -48,6 +54,22 @@ pub struct ChunkName {
     pub intent: u64,
     /// A random number that is unique to the upload attempt.
     pub r: u64,
+    /// Whether the key ends in `.chunk` instead of `.pyc`.
+    pub long_suffix: bool,
+}
+
+impl ChunkName {
+    /// Returns the name of a chunk that the Writer's state references.
+    #[must_use]
+    pub fn of(stream_id: StreamId, chunk: &stored::ChunkRef) -> Self {
+        Self {
+            stream_id,
+            base_offset: Offset::new(chunk.base_offset),
+            intent: chunk.intent,
+            r: chunk.r,
+            long_suffix: chunk.long_suffix,
+        }
+    }
 }
 
 /// The fields of an index page's object key.
@@ -60,6 +82,8 @@ pub struct PageName {
     pub intent: u64,
     /// A random number that is unique to the upload attempt.
     pub r: u64,
+    /// Whether the key ends in `.page` instead of `.pyi`.
+    pub long_suffix: bool,
 }
 
 /// The fields of a snapshot's object key. Newer snapshots compare greater.
@@ -105,7 +129,8 @@ pub struct HandInReceipt {
 }
 
 impl ObjectNames {
-    /// Creates the names under `prefix`, which may be empty or have several segments.
+    /// Creates the names under `prefix`, which may be empty or have several segments. New
+    /// objects are named as at feature level 1; see [`Self::at_level`].
     ///
     /// # Errors
     ///
@@ -122,7 +147,26 @@ impl ObjectNames {
             }
             format!("{prefix}/{cluster_id}")
         };
-        Ok(Self { root, cluster_id })
+        Ok(Self {
+            root,
+            cluster_id,
+            long_suffix: false,
+        })
+    }
+
+    /// Returns the names with which a cluster at this feature level creates objects. The keys of
+    /// existing objects do not depend on the level.
+    #[must_use]
+    pub fn at_level(&self, feature_level: u32) -> Self {
+        Self {
+            long_suffix: feature_level >= LONG_SUFFIX_LEVEL,
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether new chunks and pages get the long suffixes.
+    pub(crate) fn uses_long_suffix(&self) -> bool {
+        self.long_suffix
     }
 
     #[must_use]
@@ -158,10 +202,12 @@ impl ObjectNames {
             base_offset,
             intent,
             r,
+            long_suffix,
         } = name;
         let dir = chunk_dir(*stream_id);
+        let suffix = if *long_suffix { "chunk" } else { "pyc" };
         self.key(&format!(
-            "{dir}{:020}-{intent:020}-{r:016x}.pyc",
+            "{dir}{:020}-{intent:020}-{r:016x}.{suffix}",
             base_offset.get()
         ))
     }
@@ -169,12 +215,7 @@ impl ObjectNames {
     /// Returns the key of a chunk that the Writer's state references.
     #[must_use]
     pub fn chunk_of(&self, stream_id: StreamId, chunk: &stored::ChunkRef) -> ObjectKey {
-        self.chunk(&ChunkName {
-            stream_id,
-            base_offset: Offset::new(chunk.base_offset),
-            intent: chunk.intent,
-            r: chunk.r,
-        })
+        self.chunk(&ChunkName::of(stream_id, chunk))
     }
 
     /// Returns the key of an index page.
@@ -185,10 +226,12 @@ impl ObjectNames {
             last_offset,
             intent,
             r,
+            long_suffix,
         } = name;
         let dir = chunk_dir(*stream_id);
+        let suffix = if *long_suffix { "page" } else { "pyi" };
         self.key(&format!(
-            "{dir}{:020}-{intent:020}-{r:016x}.pyi",
+            "{dir}{:020}-{intent:020}-{r:016x}.{suffix}",
             last_offset.get()
         ))
     }
@@ -202,6 +245,7 @@ impl ObjectNames {
             last_offset,
             intent: page.intent,
             r: page.r,
+            long_suffix: page.long_suffix,
         })
     }
 
@@ -226,12 +270,13 @@ impl ObjectNames {
     /// Parses the key of a chunk. Returns `None` for any other key.
     #[must_use]
     pub fn parse_chunk(&self, key: &ObjectKey) -> Option<ChunkName> {
-        let (stream_id, base_offset, intent, r) = self.parse_fields(key, ".pyc")?;
+        let (stream_id, base_offset, intent, r) = self.parse_fields(key)?;
         let name = ChunkName {
             stream_id,
             base_offset,
             intent,
             r,
+            long_suffix: key.as_str().strip_suffix(".chunk").is_some(),
         };
         // Accept only the canonical form.
         (self.chunk(&name) == *key).then_some(name)
@@ -240,21 +285,23 @@ impl ObjectNames {
     /// Parses the key of an index page. Returns `None` for any other key.
     #[must_use]
     pub fn parse_page(&self, key: &ObjectKey) -> Option<PageName> {
-        let (stream_id, last_offset, intent, r) = self.parse_fields(key, ".pyi")?;
+        let (stream_id, last_offset, intent, r) = self.parse_fields(key)?;
         let name = PageName {
             stream_id,
             last_offset,
             intent,
             r,
+            long_suffix: key.as_str().strip_suffix(".page").is_some(),
         };
         (self.page(&name) == *key).then_some(name)
     }
 
-    fn parse_fields(&self, key: &ObjectKey, suffix: &str) -> Option<(StreamId, Offset, u64, u64)> {
+    /// Parses what precedes the suffix in the key of a chunk or a page.
+    fn parse_fields(&self, key: &ObjectKey) -> Option<(StreamId, Offset, u64, u64)> {
         let name = key.as_str().strip_prefix(&self.root)?.strip_prefix("/c/")?;
         let (_, name) = name.split_once('/')?;
         let (stream_id, name) = name.split_once('/')?;
-        let mut parts = name.strip_suffix(suffix)?.splitn(3, '-');
+        let mut parts = name.split_once('.')?.0.splitn(3, '-');
         Some((
             StreamId::new(stream_id.parse().ok()?)?,
             Offset::new(parts.next()?.parse().ok()?),
@@ -441,6 +488,7 @@ mod tests {
             base_offset: Offset::new(base_offset),
             intent: 5,
             r: 0x1f,
+            long_suffix: true,
         }
     }
 
@@ -455,7 +503,7 @@ mod tests {
             names().chunk(&name(9)).as_str(),
             format!(
                 "{root}/c/0d/0000000000000077/00000000000000000009-00000000000000000005-\
-                 000000000000001f.pyc"
+                 000000000000001f.chunk"
             )
         );
         assert_eq!(
@@ -500,7 +548,9 @@ mod tests {
         let good = names().chunk(&name(9)).to_string();
         for bad in [
             good.replace("0d/", "0e/"),
-            good.replace(".pyc", ".pyk"),
+            good.replace(".chunk", ".pyk"),
+            good.replace(".chunk", ".chunk.pyc"),
+            good.replace(".chunk", ".pyc.chunk"),
             good.replace("00000000000000000009", "9"),
             good.replace("00000000000000000009", "+0000000000000000009"),
             good.replace("001f", "001F"),
@@ -512,6 +562,24 @@ mod tests {
                 names().parse_chunk(&bad.parse().unwrap_or(names().owner_file(0))),
                 None
             );
+        }
+    }
+
+    #[test]
+    fn suffix_tells_chunks_from_pages_in_both_forms() {
+        let key = names().chunk(&name(9)).to_string();
+        for (suffix, expected) in [
+            (".chunk", (Some(true), None)),
+            (".pyc", (Some(false), None)),
+            (".page", (None, Some(true))),
+            (".pyi", (None, Some(false))),
+        ] {
+            let key = key.replace(".chunk", suffix).parse().unwrap();
+            for names in [names(), names().at_level(LONG_SUFFIX_LEVEL)] {
+                let chunk = names.parse_chunk(&key).map(|it| it.long_suffix);
+                let page = names.parse_page(&key).map(|it| it.long_suffix);
+                assert_eq!((chunk, page), expected, "{key}");
+            }
         }
     }
 

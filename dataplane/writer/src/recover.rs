@@ -351,7 +351,7 @@ impl Recovery {
                 report,
                 ..
             } = self.survey;
-            let chunks = &scanner.chunks;
+            let chunks = &scanner.chunks.at_level(replay.state().feature_level());
             let entropy = &fencer.entropy;
             let epoch = NewEpoch::new(replay.state(), &listing, fence, chunks, &**entropy);
             let shipped = ship::run(scanner, entropy, &replay, &epoch, self.buffer_bytes).await?;
@@ -580,6 +580,7 @@ async fn store_pages(
         .iter()
         .map(|stream| stream.chunks.len().div_ceil(PAGE_CHUNKS_MAX));
     scanner.start_phase(RecoveryPhase::Writing, pages.sum());
+    let store = &scanner.chunks.at_level(state.feature_level());
     let mut puts = Vec::new();
     for stream in &streams {
         for section in sections(stream, 0..u64::MAX) {
@@ -588,7 +589,7 @@ async fn store_pages(
             };
             let put = move || (chunks.clone(), true);
             puts.push(retry(move || {
-                scanner.chunks.replacement(stream, put(), at.index, entropy)
+                store.replacement(stream, put(), at.index, entropy)
             }));
         }
     }

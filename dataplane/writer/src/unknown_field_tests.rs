@@ -244,7 +244,7 @@ fn page(change: Change) -> bool {
         ..Default::default()
     };
     let (bytes, mut page) =
-        index_page::encrypt(CLUSTER, id(ORDERS), 1, &[chunk], &key, &entropy).unwrap();
+        index_page::encrypt(&names(), id(ORDERS), 1, &[chunk], &key, &entropy).unwrap();
     let bytes = reencrypt::with_stream_key(&bytes, &key, &entropy, |it| change.apply(it)).unwrap();
     page.size = u32::try_from(bytes.len()).unwrap();
     page.sha256 = Sha256::digest(&bytes).to_vec().into();

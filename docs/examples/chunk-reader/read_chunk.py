@@ -167,7 +167,7 @@ def read_chunk(path, keks, key_objects):
     known = (header.magic, header.version, header.header_len, header.codec, header.cipher)
     check(known == (b"PYRCHNK1", 1, CHUNK_HEADER.size, 1, 1), "not a version 1 chunk")
     if not key_objects:
-        # <cluster id>/c/<hh>/<stream id>/<chunk>.pyc and <cluster id>/k/<stream id>-<r>.pyk
+        # <cluster id>/c/<hh>/<stream id>/<chunk> and <cluster id>/k/<stream id>-<r>.pyk
         directory = (path.resolve().parent / "../../../k").resolve()
         key_objects = sorted(directory.glob(f"{header.stream_id:016}-*.pyk"))
     generations = find_stream_key(key_objects, keks, header)
@@ -257,7 +257,7 @@ def text(name, value):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("chunk", type=Path, help="path of the chunk file (.pyc)")
+    parser.add_argument("chunk", type=Path, help="path of the chunk file (.chunk or .pyc)")
     parser.add_argument("--kek-file", type=Path, required=True, help="the key file of the Writer")
     help_text = "key object of the stream (.pyk); default: looked up next to the chunk"
     parser.add_argument("--key-object", type=Path, action="append", help=help_text)

@@ -39,7 +39,7 @@ compare_table
 step "3. Seal the remaining records, and check that the object store holds only encrypted chunks"
 "$pyramid" stream seal orders --wait
 chunks=()
-while read -r chunk; do chunks+=("$chunk"); done < <(find data/objects -name '*.pyc')
+while read -r chunk; do chunks+=("$chunk"); done < <(find data/objects -name '*.chunk')
 info="$("$pyramid" stream info orders --output json)"
 [[ "$(number unshipped_bytes <<<"$info")" -eq 0 && "$(number chunk_count <<<"$info")" -eq ${#chunks[@]} ]] ||
     fail "some records are not in chunks: $info"

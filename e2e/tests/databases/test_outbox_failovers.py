@@ -130,7 +130,7 @@ class PromotionsWithoutPooler(Promotions):
 class Restores(PooledTest):
     def ship_first_chunk(self):
         self.pyramid("stream", "seal", "orders")
-        [chunk] = self.until("the chunk is shipped", lambda: list((self.directory / ".pyramid").rglob("*.pyc")))
+        [chunk] = self.until("the chunk is shipped", lambda: list((self.directory / ".pyramid").rglob("*.chunk")))
         return chunk
 
     def test_dump_is_loaded_during_a_pause(self):

@@ -44,7 +44,7 @@ async fn python_reader_prints_the_same_records_as_the_cli() {
     let kek_file = env.dir.join("kek").display().to_string();
     let stored = read_files_recursively(&env.dir.join("objects"));
     let mut record_count = 0;
-    for path in stored.keys().filter(|path| path.ends_with(".pyc")) {
+    for path in stored.keys().filter(|path| path.ends_with(".chunk")) {
         let arguments = [path.as_str(), "--kek-file", kek_file.as_str()];
         let mut of_reader = Command::new(&python);
         of_reader.arg(READER).args(arguments);

@@ -90,7 +90,7 @@ async fn guide_leaves_the_person_nowhere() {
     let files = read_files(&data, ".").unwrap().into_iter();
     found.extend(files.map(|(name, bytes)| (name, search_bytes(&bytes))));
     check_absent(&found, &Markers::from(ERASED)).unwrap();
-    assert!(found_in(&found, ".pyc").contains(&OTHER), "{found:?}");
+    assert!(found_in(&found, ".chunk").contains(&OTHER), "{found:?}");
 }
 
 async fn run(env: &TestEnv, cluster: &mut Cluster) -> anyhow::Result<()> {
@@ -110,7 +110,7 @@ async fn run(env: &TestEnv, cluster: &mut Cluster) -> anyhow::Result<()> {
         async || {
             let found = search_bucket(env)?;
             Ok(found_in(&found, ".pya").is_superset(&unshipped)
-                && found_in(&found, ".pyc").is_superset(&(&erased - &unshipped)))
+                && found_in(&found, ".chunk").is_superset(&(&erased - &unshipped)))
         },
     )
     .await?;

@@ -230,7 +230,7 @@ async fn the_object_store_reveals_nothing() {
     );
 
     let stored = read_files_recursively(&env.dir.join("objects"));
-    let chunks: Vec<&Vec<u8>> = filter_by_extension(&stored, ".pyc");
+    let chunks: Vec<&Vec<u8>> = filter_by_extension(&stored, ".chunk");
     let content = ChunkContent {
         batches: batches.iter().map(Batch::encode).collect(),
     };

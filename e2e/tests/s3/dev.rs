@@ -143,7 +143,7 @@ async fn verify_detects_chunks_missing_from_the_bucket() {
 
     let store = bucket.open().await;
     let objects = store.list("dev", None).await.unwrap().objects;
-    let is_chunk = |key: &&ObjectKey| key.to_string().ends_with(".pyc");
+    let is_chunk = |key: &&ObjectKey| key.to_string().ends_with(".chunk");
     let chunks: Vec<&ObjectKey> = objects
         .iter()
         .map(|object| &object.key)

@@ -27,7 +27,7 @@ fn is_key(path: &str) -> bool {
 }
 
 fn is_chunk(path: &str) -> bool {
-    path.contains(".pyc")
+    path.contains(".chunk")
 }
 
 /// Returns the keys of the chunks that the Writer references for a stream.

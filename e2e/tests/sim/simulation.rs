@@ -139,7 +139,7 @@ impl RunTrace {
         let pages = self
             .objects
             .iter()
-            .filter(|(key, _)| key.as_str().ends_with(".pyi"));
+            .filter(|(key, _)| key.as_str().ends_with(".page"));
         let heads = self
             .objects
             .iter()

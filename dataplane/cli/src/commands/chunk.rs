@@ -30,13 +30,13 @@ pub(crate) enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  find .pyramid/objects -name '*.pyc'          # List the chunks of `pyramid dev`
-  pyramid chunk inspect CHUNK.pyc              # Show header and frames; needs no key
-  pyramid chunk inspect CHUNK.pyc --kek-file .pyramid/kek
+  find .pyramid/objects -name '*.chunk'        # List the chunks of `pyramid dev`
+  pyramid chunk inspect CHUNK                  # Show header and frames; needs no key
+  pyramid chunk inspect CHUNK --kek-file .pyramid/kek
                                                # Verify every byte
-  pyramid chunk inspect CHUNK.pyc --kek-file .pyramid/kek --print-records")]
+  pyramid chunk inspect CHUNK --kek-file .pyramid/kek --print-records")]
 pub(crate) struct InspectArgs {
-    /// Path of the chunk file (.pyc). `-` is standard input.
+    /// Path of the chunk file (.chunk or .pyc). `-` is standard input.
     #[arg(value_name = "FILE")]
     file: InputFile,
 
@@ -128,7 +128,7 @@ fn read_chunk(file: &InputFile) -> anyhow::Result<(ChunkOutline, Vec<u8>)> {
         if file
             .path()
             .and_then(Path::extension)
-            .is_some_and(|extension| extension == "pyi")
+            .is_some_and(|extension| extension == "page" || extension == "pyi")
         {
             return format!("{name} is an index page, not a chunk; `pyramid verify` checks it");
         }

@@ -148,7 +148,7 @@ fn export_and_import_name_an_allowed_gap() {
         stream(&dev, "seal orders --wait").ok();
     }
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
-    std::fs::remove_file(&dev.objects("pyc")[1]).unwrap();
+    std::fs::remove_file(&dev.objects("chunk")[1]).unwrap();
     let refused = dev.run(["export", "orders", "--from-chunks"]);
     assert_eq!(refused.code, Some(3), "{refused:?}");
     let export = exported(dev.run(["export", "orders", "--from-chunks", "--allow-loss"]));

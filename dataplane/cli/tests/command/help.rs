@@ -29,7 +29,7 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 19] = [
+const EXPECTED_ERRORS: [(&str, &str); 18] = [
     ("verify --after-recovery", "shows no finished recovery"),
     ("discard 1830571946205", "no object of epoch"),
     ("--unchanged-since 4711", "recreated"),
@@ -54,7 +54,6 @@ const EXPECTED_ERRORS: [(&str, &str); 19] = [
     ("replica set-address", "there is no replica 3"),
     ("replica continue-from 2", "replica 2 does not respond"),
     ("replica continue-from", "leads a majority"),
-    ("replica feature-level 2", "supports feature levels up to 1"),
 ];
 
 struct HelpPage {
@@ -190,7 +189,7 @@ impl ExampleSandbox {
             }
             "chunk inspect" => {
                 self.store_orders();
-                symlink(&self.dev.objects("pyc")[0], self.path("CHUNK.pyc")).unwrap();
+                symlink(&self.dev.objects("chunk")[0], self.path("CHUNK")).unwrap();
             }
             "recover" | "export" => self.store_orders(),
             "verify" => {

@@ -192,7 +192,7 @@ fn restore_drill_names_a_damaged_chunk() {
     let dev = stopped_dev();
     dev.run(args).ok();
 
-    let chunk = dev.objects("pyc").remove(0);
+    let chunk = dev.objects("chunk").remove(0);
     let mut bytes = std::fs::read(&chunk).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&chunk, bytes).unwrap();
@@ -369,13 +369,13 @@ fn missing_chunk_leaves_no_hole() {
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     delete_log(&dev.data_dir());
-    std::fs::remove_file(dev.objects("pyc").remove(0)).unwrap();
+    std::fs::remove_file(dev.objects("chunk").remove(0)).unwrap();
     let advice = "wait until the copy of the bucket is complete";
     assert!(dev.run(["recover", "--dry-run"]).ok().contains(advice));
     let output = dev.run(["recover"]).ok();
     assert!(!output.contains(advice), "{output}");
     for expected in [
-        ".pyc is missing or damaged, so the recovery ends before it\n",
+        ".chunk is missing or damaged, so the recovery ends before it\n",
         "\norders: offsets 0 to 1 (exclusive) are left out: `pyramid export orders --epoch 0 --from 0`",
         "\nThe recovery ends at ",
     ] {
@@ -535,7 +535,7 @@ fn gap_of_a_recovery_fails_a_drain() {
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
     assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
     delete_log(&dev.data_dir());
-    let oldest = dev.objects("pyc").into_iter().min();
+    let oldest = dev.objects("chunk").into_iter().min();
     for path in dev.objects("pya").into_iter().chain(oldest) {
         std::fs::remove_file(path).unwrap();
     }

@@ -67,7 +67,7 @@ fn records_are_escaped_only_on_a_terminal() {
     )
     .ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
-    let chunk = dev.objects("pyc").remove(0);
+    let chunk = dev.objects("chunk").remove(0);
     let kek = dev.data_dir().join("kek");
     let inspect = [
         "chunk",
@@ -143,7 +143,7 @@ fn line_breaks_of_the_cli_itself_are_not_escaped() {
     dev.run(["stream", "grant", "orders", "--read", "reports"])
         .ok();
     dev.run(["stream", "seal", "orders", "--wait"]).ok();
-    let chunk = dev.objects("pyc").remove(0);
+    let chunk = dev.objects("chunk").remove(0);
     let kek = dev.data_dir().join("kek");
     for arguments in [
         &["stream", "permissions", "orders"][..],

@@ -24,7 +24,7 @@ fn dev_with_three_chunks() -> (DevProcess, Vec<PathBuf>) {
     }
     // A drain waits for the archive.
     dev.run(["drain"]).ok();
-    let chunks = dev.objects("pyc");
+    let chunks = dev.objects("chunk");
     assert_eq!(chunks.len(), 3);
     (dev, chunks)
 }
@@ -328,7 +328,7 @@ fn dev_with_one_chunk() -> (DevProcess, PathBuf) {
     let dev = DevProcess::start().with_orders(&["jasmine tea", "coffee"]);
     let output = dev.run(["stream", "seal", "orders", "--wait"]).ok();
     assert_eq!(output, "sealed and uploaded orders up to offset 2\n");
-    let chunks = dev.objects("pyc");
+    let chunks = dev.objects("chunk");
     assert_eq!(chunks.len(), 1);
     let chunk = chunks[0].clone();
     (dev, chunk)
@@ -490,7 +490,7 @@ fn inspect_reports_missing_keys() {
     assert!(error.contains("cannot decrypt the stream key"), "{error}");
     assert!(error.contains("restore the original key file"), "{error}");
 
-    let copy = dev.dir.path().join("chunk.pyc");
+    let copy = dev.dir.path().join("copy.chunk");
     fs::copy(&chunk, &copy).unwrap();
     let kek = dev.data_dir().join("kek");
     let error = dev

@@ -379,21 +379,34 @@ fn unknown_kind_version_or_field_is_rejected() {
 
 #[test]
 fn unknown_feature_level_is_rejected() {
-    let entry = |level| Entry::Control {
-        stamp: STAMP,
-        command: Command::SetFeatureLevel(stored::SetFeatureLevel { level }),
-    };
-    let known = entry(FEATURE_LEVEL_MAX);
-    assert_eq!(Entry::decode(&known.encode()), Ok(known));
-    let next = FEATURE_LEVEL_MAX + 1;
-    assert_eq!(
-        Entry::decode(&entry(next).encode()),
-        Err(Error::Unknown {
-            what: "feature level",
-            found: next,
-            known: FEATURE_LEVEL_MAX
+    let entries = |level| {
+        let bootstrap = stored::Bootstrap {
+            feature_level: level,
+            ..Default::default()
+        };
+        let commands = [
+            Command::Bootstrap(bootstrap),
+            Command::SetFeatureLevel(stored::SetFeatureLevel { level }),
+        ];
+        commands.map(|command| Entry::Control {
+            stamp: STAMP,
+            command,
         })
-    );
+    };
+    for known in entries(FEATURE_LEVEL_MAX) {
+        assert_eq!(Entry::decode(&known.encode()), Ok(known));
+    }
+    let next = FEATURE_LEVEL_MAX + 1;
+    for unknown in entries(next) {
+        assert_eq!(
+            Entry::decode(&unknown.encode()),
+            Err(Error::Unknown {
+                what: "feature level",
+                found: next,
+                known: FEATURE_LEVEL_MAX
+            })
+        );
+    }
 }
 
 #[test]

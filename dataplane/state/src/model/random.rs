@@ -577,10 +577,16 @@ impl EntryGenerator {
         }
     }
 
+    fn random_level(&self) -> u32 {
+        let count = u64::from(crate::entry::FEATURE_LEVEL_MAX) + 1;
+        u32::try_from(self.random_below(count)).unwrap()
+    }
+
     /// Returns commands that bootstrap the cluster and create a shippable stream with a producer.
     pub(super) fn start() -> impl Iterator<Item = Command> {
         let found = Command::Bootstrap(stored::Bootstrap {
             cluster_id: vec![7; 16].into(),
+            feature_level: 0,
         });
         let key = Command::StreamKeyStored(stored::StreamKeyStored {
             stream_id: 1,
@@ -984,7 +990,7 @@ impl EntryGenerator {
                 Command::DeleteSubscription(stored::DeleteSubscription { name })
             }
             16 | 17 => {
-                let level = u32::from(!self.one_in(3));
+                let level = self.random_level();
                 Command::SetFeatureLevel(stored::SetFeatureLevel { level })
             }
             18 if self.one_in(4) => {
@@ -1019,6 +1025,7 @@ impl EntryGenerator {
                 };
                 Command::Bootstrap(stored::Bootstrap {
                     cluster_id: vec![byte; 16].into(),
+                    feature_level: self.random_level(),
                 })
             }
         }

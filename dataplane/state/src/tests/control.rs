@@ -35,7 +35,10 @@ fn commands_before_bootstrap_are_refused() {
         let cluster_id = vec![7; len].into();
         assert_invalid(
             &mut log,
-            Command::Bootstrap(stored::Bootstrap { cluster_id }),
+            Command::Bootstrap(stored::Bootstrap {
+                cluster_id,
+                feature_level: 0,
+            }),
         );
     }
     let applied = log.control(bootstrap(7));

@@ -129,10 +129,10 @@ fn encoding_is_independent_of_insertion_order() {
 #[test]
 fn feature_level_is_checked_before_the_other_fields() {
     let mut image = populated_log().state.to_image();
-    image.feature_level = 2;
+    image.feature_level = 3;
     // Append field 1,000, which State does not have.
     let bytes = [image.encode_to_vec(), vec![0xc0, 0x3e, 0x01]].concat();
-    let what = "feature level 2 is not in the supported range of 1 to 1".to_owned();
+    let what = "feature level 3 is not in the supported range of 1 to 2".to_owned();
     assert_eq!(State::decode(&bytes), Err(ImageError::Unsupported { what }));
     assert!(State::from_image(image).is_err());
 }

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     frame::{self, Decompressor, FrameBinding, FrameEncryptor, TAG_LEN},
     keys::{ChunkKey, StreamKey, WRAPPED_KEY_LEN},
-    object_names::ObjectNames,
+    object_names::{ChunkName, ObjectNames},
     object_store::ObjectKey,
 };
 
@@ -278,7 +278,8 @@ pub(super) fn build(
     };
     let head = header.encode_head(&rows, identity.stream_key, &keys);
     frame::put_head(&head, &mut object);
-    let chunk_ref = chunk_ref(&header, &head, entropy.u64())?;
+    let long_suffix = identity.names.uses_long_suffix();
+    let chunk_ref = chunk_ref(&header, &head, entropy.u64(), long_suffix)?;
     Ok(EncryptedChunk {
         bytes: object.into(),
         key: identity.names.chunk_of(header.stream_id, &chunk_ref),
@@ -386,6 +387,7 @@ pub(super) fn chunk_ref(
     header: &ChunkHeader,
     head: &[u8],
     r: u64,
+    long_suffix: bool,
 ) -> Result<stored::ChunkRef, EncryptError> {
     Ok(stored::ChunkRef {
         base_offset: header.base_offset.get(),
@@ -404,6 +406,7 @@ pub(super) fn chunk_ref(
         key_generation: header.key_generation,
         sealed_running_ms: 0,
         version: header.version.into(),
+        long_suffix,
     })
 }
 
@@ -527,6 +530,7 @@ pub fn lost(
         key_generation: stream_key.generation(),
         sealed_running_ms: 0,
         version: 0,
+        long_suffix: false,
     }
 }
 
@@ -550,12 +554,13 @@ impl Chunk {
     }
 
     /// Rebuilds the log's reference to this chunk during recovery. `head` must start with the bytes
-    /// that the chunk was opened with, and `r` is the random part of its object key. Returns `None`
-    /// if `head` is too short.
+    /// that the chunk was opened with, and `name` is that of its object. Returns `None` if
+    /// `head` is too short.
     #[must_use]
-    pub fn to_ref(&self, head: &[u8], r: u64) -> Option<stored::ChunkRef> {
+    pub fn to_ref(&self, head: &[u8], name: &ChunkName) -> Option<stored::ChunkRef> {
         let head_len = usize::try_from(self.frame_range(0)?.start).ok()?;
-        chunk_ref(self.header(), head.get(..head_len)?, r).ok()
+        let head = head.get(..head_len)?;
+        chunk_ref(self.header(), head, name.r, name.long_suffix).ok()
     }
 }
 
@@ -649,8 +654,9 @@ mod tests {
             .slice(..usize::try_from(head_len).unwrap());
         let chunk = Chunk::open("chunk", &stream.key, &head).unwrap();
         let known = encrypted.chunk_ref();
-        assert_eq!(chunk.to_ref(&head, known.r).as_ref(), Some(known));
-        assert_eq!(chunk.to_ref(&head[1..], known.r), None);
+        let name = ChunkName::of(chunk.header().stream_id, known);
+        assert_eq!(chunk.to_ref(&head, &name).as_ref(), Some(known));
+        assert_eq!(chunk.to_ref(&head[1..], &name), None);
     }
 
     #[test]

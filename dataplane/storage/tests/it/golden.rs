@@ -18,7 +18,7 @@ use pyramid_storage::{
     chunk::{ChunkIdentity, DIGEST_START, DigestChain, encrypt},
     index_page,
     key_object::{KeyObject, Origin},
-    object_names::ArchiveName,
+    object_names::{ArchiveName, ChunkName},
     snapshot_object::{self, SnapshotId},
 };
 
@@ -217,14 +217,20 @@ fn golden_archive_object_round_trips() {
 fn golden_index_page_round_trips() {
     let key = stream_key();
     let chunk = chunk();
+    let name = ChunkName {
+        stream_id: stream_id(),
+        base_offset: Offset::START,
+        intent: 0,
+        r: 7,
+        long_suffix: false,
+    };
     let chunks = [Chunk::open("golden", &key, &chunk)
         .unwrap()
-        .to_ref(&chunk, 7)
+        .to_ref(&chunk, &name)
         .unwrap()];
-    let cluster_id = names().cluster_id();
     let entropy = SeededEntropy::new(7);
     let (bytes, page) =
-        index_page::encrypt(cluster_id, stream_id(), 100, &chunks, &key, &entropy).unwrap();
+        index_page::encrypt(&names(), stream_id(), 100, &chunks, &key, &entropy).unwrap();
     let golden = compare("index_page_v1.pyi", &bytes);
     assert_eq!(
         index_page::open(&names(), stream_id(), &page, &key, &golden).unwrap(),

@@ -26,7 +26,7 @@ use futures::future::{BoxFuture, TryFutureExt as _};
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::stored::v1::{Bootstrap, SetTime};
 use pyramid_protocol::{LogId, Position, PositionToken};
-use pyramid_state::entry::{Append, Stamp};
+use pyramid_state::entry::{Append, FEATURE_LEVEL_MAX, Stamp};
 use pyramid_state::view::View;
 use pyramid_state::{AppendOutcome, ApplyResult};
 use pyramid_wal::{self as wal, WalUsage};
@@ -657,8 +657,12 @@ impl Appender {
             self.receive_work(now);
             let step = if !term.is_bootstrapped {
                 // If the entry is dropped, it is built again.
-                let cluster_id = self.cluster_id.to_vec().into();
-                let command = Command::Bootstrap(Bootstrap { cluster_id });
+                let command = Command::Bootstrap(Bootstrap {
+                    cluster_id: self.cluster_id.to_vec().into(),
+                    // A new cluster has no older member, and no version to roll back to. Only tests
+                    // announce another level than the newest real one.
+                    feature_level: FEATURE_LEVEL_MAX.min(self.consensus.report().feature_level_max),
+                });
                 self.scheduler
                     .command_entry(stamp, command, CommandReply::default())
             } else if self.scheduler.has_work() {

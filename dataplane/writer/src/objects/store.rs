@@ -53,6 +53,14 @@ pub enum Error {
 }
 
 impl ChunkStore {
+    /// Returns the store that names new chunks and pages as this feature level does.
+    pub(crate) fn at_level(&self, feature_level: u32) -> Self {
+        Self {
+            names: self.names.at_level(feature_level),
+            ..self.clone()
+        }
+    }
+
     /// Returns the keys that authenticate names and owner files.
     pub(crate) fn name_keys(&self) -> NameKeys {
         NameKeys::new(&self.keks.loaded(), self.names.cluster_id())

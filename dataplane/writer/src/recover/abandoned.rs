@@ -350,7 +350,9 @@ async fn remove_referenced(
             Err(index::Error::LostPage { .. }) => continue,
             own => own?,
         };
-        listed.retain(|name| chunk_at(&own, name.base_offset).is_none_or(|it| it.r != name.r));
+        listed.retain(|name| {
+            chunk_at(&own, name.base_offset).is_none_or(|it| ChunkName::of(stream.id, it) != *name)
+        });
     }
     Ok(())
 }

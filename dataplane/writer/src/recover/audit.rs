@@ -405,7 +405,7 @@ fn may_refer_to(stream: &Stream, name: &ChunkName) -> bool {
     stream
         .chunks
         .at(offset)
-        .is_some_and(|chunk| chunk.r == name.r)
+        .is_some_and(|chunk| ChunkName::of(stream.id, chunk) == *name)
         || stream.pages.at(offset).is_some()
         || stream.garbage_index(offset).is_some()
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use pyramid_protocol::pb::RECOVERED_UID;
 use pyramid_protocol::pb::stored::v1 as stored;
+use pyramid_protocol::stored::required_level;
 use pyramid_protocol::{LogId, StreamId};
 use pyramid_runtime::Entropy;
 use pyramid_state::{DIGEST_LEN, State, first_node_id};
@@ -94,6 +95,9 @@ impl NewEpoch {
             if let Some(shipped) = StreamId::new(stream.id).and_then(|id| shipped.remove(&id)) {
                 self.commit(stream, shipped, running_ms);
             }
+            // The recovery may use chunks from after a raise of the level that `lost` lacks.
+            let level = required_level(&stream.chunks, &stream.pages);
+            image.feature_level = image.feature_level.max(level);
             stream.safe_offsets.push(SafeOffset {
                 epoch,
                 offset: stream.next_offset,

@@ -365,7 +365,7 @@ impl BucketScanner {
             && (header.intent, header.total_len) == (name.intent, found.total_len);
         let Digests { before, after } = header.digests(key).filter(|_| is_named)?;
         Some(ChainLink {
-            chunk: chunk.to_ref(&found.bytes, name.r)?,
+            chunk: chunk.to_ref(&found.bytes, name)?,
             before,
             after,
             erased_by: header.erased_by,

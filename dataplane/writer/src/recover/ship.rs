@@ -109,7 +109,7 @@ pub(super) async fn run(
     buffer_bytes: u64,
 ) -> Result<ShippedChunks, Error> {
     let uploader = Uploader {
-        chunks: &scanner.chunks,
+        chunks: &scanner.chunks.at_level(replay.state().feature_level()),
         entropy,
         epoch,
         lost_epoch: replay.state().epoch(),

@@ -73,7 +73,7 @@ impl StoreLayer for RemoteStore {
         request: StoreRequest<'_>,
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
-        let is_chunk = request.key.ends_with(".pyc");
+        let is_chunk = request.key.ends_with(".chunk");
         let bytes = if request.operation == StoreOperation::Put {
             request.len
         } else {
@@ -287,7 +287,7 @@ impl StoreLayer for SharedLink {
     ) -> Result<T, Error> {
         let is_put = request.operation == StoreOperation::Put;
         let turns = match request.key.rsplit_once('.') {
-            Some((_, "pyc")) if is_put => 10,
+            Some((_, "chunk")) if is_put => 10,
             Some((_, "pya")) if is_put => 250,
             _ => 0,
         };
@@ -349,7 +349,7 @@ impl StoreLayer for SlowRequests {
     ) -> Result<T, Error> {
         let is_put = request.operation == StoreOperation::Put;
         let duration_ms = match request.key.rsplit_once('.') {
-            Some((_, "pyc")) if is_put => 100,
+            Some((_, "chunk")) if is_put => 100,
             Some((_, "pya")) if is_put => 9_000,
             _ => 0,
         };

@@ -40,7 +40,7 @@ impl StoreLayer for ChunkReads {
         request: StoreRequest<'_>,
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
-        let is_read = request.operation == StoreOperation::Get && request.key.ends_with(".pyc");
+        let is_read = request.operation == StoreOperation::Get && request.key.ends_with(".chunk");
         self.1.fetch_add(is_read.into(), Relaxed);
         forward().await
     }
@@ -399,7 +399,9 @@ async fn blocked_erasure_becomes_overdue() {
 async fn append_does_not_wait_for_a_rewrite() {
     let (machine, mut writer) = Machine::with_stream_a(TASKS, &FLAGS[..2]).await;
     writer.ship("a", "0").await;
-    machine.store.slow_down_puts(".pyc", Duration::from_secs(8));
+    machine
+        .store
+        .slow_down_puts(".chunk", Duration::from_secs(8));
     erase(&writer, &[], &[0]).await;
     wait_for_status(&writer, "scanning").await;
     sleep(Duration::from_secs(1)).await;
@@ -468,7 +470,7 @@ async fn scan_shortens_its_steps_until_no_snapshot_overtakes_them() {
         writer.ship("a", &value).await;
     }
     let before = chunk_keys(store).len();
-    store.slow_down_puts(".pyc", Duration::from_secs(1));
+    store.slow_down_puts(".chunk", Duration::from_secs(1));
     erase(&writer, &[], &[0, 1, 2, 3, 4, 5]).await;
     wait_for_status(&writer, "recovery window").await;
     assert!(chunk_keys(store).len() > before + 6, "no step was refused");

@@ -70,7 +70,7 @@ async fn with_two_pages(machine: &Machine, flags: &[&str]) -> Writer {
 }
 
 /// Ships one chunk for each offset, whose record is that offset.
-async fn ship(writer: &mut Writer, stream: &str, offsets: std::ops::Range<u64>) {
+pub(crate) async fn ship(writer: &mut Writer, stream: &str, offsets: std::ops::Range<u64>) {
     for offset in offsets {
         writer.ship(stream, &offset.to_string()).await;
     }
@@ -106,7 +106,7 @@ fn keks(machine: &Machine) -> Keks {
 }
 
 /// Waits for the archive, and returns the object of each finding of a verification.
-async fn findings(machine: &Machine) -> Vec<Option<ObjectKey>> {
+pub(crate) async fn findings(machine: &Machine) -> Vec<Option<ObjectKey>> {
     sleep(Duration::from_secs(3)).await;
     let options = VerifyOptions {
         reads_all: true,
@@ -978,6 +978,7 @@ async fn sweep_takes_steps_and_resumes_after_a_restart() {
             base_offset: Offset::new(base),
             intent,
             r: 9,
+            long_suffix: true,
         })
     };
     (1..10_000).for_each(|base| machine.store.tamper(&name(base, u64::MAX), Bytes::new()));

@@ -442,7 +442,7 @@ impl StoreLayer for NarrowLink {
         request: StoreRequest<'_>,
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, Error> {
-        if request.operation == StoreOperation::Put && request.key.ends_with(".pyc") {
+        if request.operation == StoreOperation::Put && request.key.ends_with(".chunk") {
             let _link = self.link.lock().await;
             sleep(Duration::from_millis(250)).await;
         }

@@ -94,7 +94,7 @@ impl StoreLayer for SlowDeletes {
         request: StoreRequest<'_>,
         forward: impl Fn() -> F + Send + Sync,
     ) -> Result<T, StoreError> {
-        if request.operation == StoreOperation::Delete && request.key.ends_with(".pyc") {
+        if request.operation == StoreOperation::Delete && request.key.ends_with(".chunk") {
             sleep(Duration::from_secs(10)).await;
         }
         forward().await
@@ -145,6 +145,7 @@ async fn large_trim_does_not_wait_for_visits_to_other_streams() {
             base_offset: Offset::new(base),
             intent: 1,
             r: 9,
+            long_suffix: true,
         };
         machine
             .store
@@ -339,6 +340,7 @@ async fn orphaned_objects_are_deleted() {
             base_offset: Offset::new(1),
             intent,
             r: 9,
+            long_suffix: true,
         })
     };
     let never = StreamId::new(a.get() ^ (1 << 40)).unwrap();
@@ -384,6 +386,7 @@ async fn all_orphans_are_deleted_after_one_orphan_age() {
             base_offset: Offset::new(1),
             intent: 1,
             r,
+            long_suffix: true,
         };
         machine
             .store
@@ -405,6 +408,7 @@ async fn orphan_age_continues_across_short_terms() {
         base_offset: Offset::new(1),
         intent: 1,
         r: 9,
+        long_suffix: true,
     };
     writer.ship("a", "x").await;
     let key = names().chunk(&orphan);
@@ -622,6 +626,7 @@ async fn deleted_stream_objects_are_removed_after_urls_expire() {
         base_offset: Offset::new(1),
         intent: 5,
         r: 9,
+        long_suffix: true,
     };
     for key in [names().chunk(&orphan), names().key_object(id(a), 9)] {
         store

@@ -211,7 +211,7 @@ async fn uploads_are_serialized_on_a_slow_link() {
     // This exceeds the maximum backoff, so plain retries would always overlap.
     machine
         .store
-        .slow_down_puts(".pyc", Duration::from_secs(11));
+        .slow_down_puts(".chunk", Duration::from_secs(11));
     let streams = ["a", "b", "c", "d"];
     for stream in streams {
         writer.put_stream(stream).await;
@@ -239,7 +239,9 @@ async fn one_stream_wastes_little_of_a_slow_link() {
     }
     writer.stop().await;
 
-    machine.store.slow_down_puts(".pyc", Duration::from_secs(1));
+    machine
+        .store
+        .slow_down_puts(".chunk", Duration::from_secs(1));
     machine.tasks = &[Shipper];
     let mut writer = machine.start(&[]).await;
     let started = Instant::now();
@@ -379,7 +381,7 @@ async fn damaged_chunk_is_reported_and_returns_no_records() {
     let objects = store.objects();
     let (key, bytes) = objects
         .iter()
-        .find(|(key, _)| key.as_str().ends_with(".pyc"))
+        .find(|(key, _)| key.as_str().ends_with(".chunk"))
         .unwrap();
     let mut damaged = bytes.to_vec();
     *damaged.last_mut().unwrap() ^= 1;
@@ -565,7 +567,7 @@ async fn create_stream_with_chunk(writer: &mut Writer) -> StreamId {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_shipped_until_its_objects_are_read_back() {
-    for suffix in [".pyk", ".pyc"] {
+    for suffix in [".pyk", ".chunk"] {
         let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
         let store = &*machine.store;
         store.lose_puts(suffix);

@@ -89,7 +89,7 @@ async fn wrong_reads_of_a_chunk_do_not_end_a_read() {
     writer.ship("a", "0").await;
     writer.ship("a", "1").await;
     for start in [Start::Offset(0), Start::TimeMs(1_000_000_000_000)] {
-        store.fail_reads(".pyc");
+        store.fail_reads(".chunk");
         let request = pb::ReadRequest {
             start: Some(start),
             ..read("a", 0)

@@ -33,7 +33,7 @@ pub(crate) async fn retention_deletes_old_chunks(cluster: &Cluster) -> anyhow::R
     shop.ship_two_chunks().await?;
     shop.patch(STREAM, r#"{"spec": {"retention": {"maxAgeSeconds": 60}}}"#)
         .await?;
-    let is_empty = async || Ok(shop.objects(".pyc").await?.is_empty());
+    let is_empty = async || Ok(shop.objects(".chunk").await?.is_empty());
     cluster
         .wait_for("the chunks are gone", DEADLINE, is_empty)
         .await?;
@@ -46,7 +46,7 @@ pub(crate) async fn recreated_retained_stream_is_the_same(cluster: &Cluster) -> 
     shop.finish().await?;
     let filled = shop.ship_two_chunks().await?;
     let before = shop.stream_id().await?;
-    let chunks = shop.objects(".pyc").await?;
+    let chunks = shop.objects(".chunk").await?;
     shop.kubectl(&["delete", TIMEOUT_FLAG, STREAM]).await?;
     shop.apply_examples(&["stream"]).await?;
     shop.wait_ready(&["streams.pyramid.dev/orders"]).await?;
@@ -55,7 +55,7 @@ pub(crate) async fn recreated_retained_stream_is_the_same(cluster: &Cluster) -> 
         .wait_for("the Stream has its previous id", DEADLINE, known)
         .await?;
     // There may be more chunks, because deleting any other stream ships all open ones.
-    let after = shop.objects(".pyc").await?;
+    let after = shop.objects(".chunk").await?;
     ensure!(
         chunks.iter().all(|one| after.contains(one)),
         "chunks changed from {chunks:?} to {after:?}"

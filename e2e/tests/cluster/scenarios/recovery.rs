@@ -52,7 +52,7 @@ const OBJECT_BYTES_MAX: u64 = 64 << 20;
 
 /// The suffixes of archive objects and of chunks.
 const ARCHIVE_SUFFIX: &str = ".pya";
-pub(super) const CHUNK_SUFFIX: &str = ".pyc";
+pub(super) const CHUNK_SUFFIX: &str = ".chunk";
 
 /// A user with a shell and a home directory outside the cluster.
 pub(super) struct ShellUser<'a> {

@@ -375,7 +375,7 @@ impl<'a> Shop<'a> {
 
     /// Waits until two chunks are in the bucket.
     pub(crate) async fn wait_two_chunks(&self) -> anyhow::Result<()> {
-        let shipped = async || Ok(self.objects(".pyc").await?.len() >= 2);
+        let shipped = async || Ok(self.objects(".chunk").await?.len() >= 2);
         self.cluster
             .wait_for("two chunks are in the bucket", DEADLINE, shipped)
             .await

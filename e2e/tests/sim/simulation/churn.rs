@@ -7,9 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use pyramid_protocol::pb::v1::{
     DeleteStreamRequest, DeliveryMode, GetStreamRequest, ObjectRef, PutStream, PutStreamsRequest,
-    SealRequest, StreamInfo, StreamPermissions, StreamSettings, TrimRequest,
+    SealRequest, SetFeatureLevelRequest, StreamInfo, StreamPermissions, StreamSettings,
+    TrimRequest,
 };
 use pyramid_state::State;
+use pyramid_state::entry::FEATURE_LEVEL_MAX;
 use pyramid_storage::ObjectKey;
 use pyramid_storage::object_names::SnapshotName;
 use pyramid_storage::object_store::FaultRates;
@@ -84,8 +86,11 @@ pub(crate) async fn churn(seed: u64) -> anyhow::Result<ChurnStats> {
         crashes,
         observed_objects: BTreeSet::new(),
     };
+    churn.machine.set_feature_level_max(1);
     churn.machine.start();
     admin::bootstrap(&churn.network, DeliveryMode::Broadcast).await?;
+    // The first crash upgrades the Writer, and a later step raises its level.
+    churn.machine.set_feature_level_max(FEATURE_LEVEL_MAX);
     // The random steps alone do not always write a page for their faults to meet.
     churn.fill_pages().await?;
     for _ in 0..STEPS {
@@ -116,7 +121,8 @@ impl ChurnSimulation {
         let name = format!("s{}", self.rng.random_range(0..STREAMS_MAX));
         match self.rng.random_range(0..100) {
             0..15 => self.put(name).await?,
-            15..60 => self.append(name).await,
+            15..58 => self.append(name).await,
+            58..60 => self.raise_level().await?,
             60..70 => self.seal(name).await?,
             70..80 => self.trim(name).await?,
             80..85 => self.delete(name).await?,
@@ -148,6 +154,16 @@ impl ChurnSimulation {
         }
         let pause = self.pause();
         self.advance(pause).await
+    }
+
+    /// Makes later chunks and pages get other suffixes, if the Writer has been upgraded.
+    async fn raise_level(&self) -> anyhow::Result<()> {
+        let request = SetFeatureLevelRequest {
+            cluster_id: CLUSTER_ID.to_vec().into(),
+            level: FEATURE_LEVEL_MAX,
+        };
+        try_call(admin::admin(&self.network)?.set_feature_level(request)).await;
+        Ok(())
     }
 
     /// Creates a stream whose chunks are neither trimmed nor merged, so that they fill pages.

@@ -384,7 +384,7 @@ impl ErasureSimulation {
         self.wait_until_shipped().await?;
         let number = self.stream.log[usize::try_from(offset)?].0;
         let found = self.search()?;
-        for suffix in [".pyc", ".wal"] {
+        for suffix in [".chunk", ".wal"] {
             ensure!(
                 found_in(&found, suffix).contains(&number),
                 "the search misses a record in {suffix} files"

@@ -238,6 +238,11 @@ impl SimMachine {
         Ok(())
     }
 
+    /// Makes the next process a version that supports this feature level.
+    pub(super) fn set_feature_level_max(&mut self, level: u32) {
+        self.config.feature_level_max = level;
+    }
+
     /// Sets the WAL budget of the next start.
     pub(super) fn set_wal_budget(&mut self, bytes: u64) {
         self.config.wal_bytes_max = Some(bytes);

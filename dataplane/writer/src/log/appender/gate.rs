@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use pyramid_protocol::pb::stored::v1::command::Command;
+use pyramid_protocol::stored::required_level;
 use pyramid_state::Tenant;
 use pyramid_wal::AvailableSpace;
 
@@ -57,14 +58,21 @@ pub(crate) enum EntryClass {
 ///
 /// Never add a command to a level that has been released. Give it an arm with the next level, and
 /// raise [`pyramid_state::entry::FEATURE_LEVEL_MAX`] to that level. A command that sets a new field
-/// needs such an arm too, with a guard.
+/// needs such an arm too, whose level depends on that field.
 pub(crate) fn class_and_level(command: &Command) -> (EntryClass, u32) {
     match command {
         Command::Bootstrap(_) => (EntryClass::Bootstrap, 1),
         Command::Seal(_) => (EntryClass::Seal, 1),
+        Command::ChunkCommitted(it) => (
+            EntryClass::FreesSpace,
+            required_level(it.chunk.as_slice(), &[]),
+        ),
+        Command::ChunksReplaced(it) => (
+            EntryClass::Trim,
+            required_level(&it.chunks, it.page.as_slice()),
+        ),
         Command::DeleteStream(_)
         | Command::SetClosed(_)
-        | Command::ChunkCommitted(_)
         | Command::StreamKeyStored(_)
         | Command::StreamObjectsDeleted(_)
         | Command::GarbageDeleted(_)
@@ -85,7 +93,6 @@ pub(crate) fn class_and_level(command: &Command) -> (EntryClass, u32) {
         Command::Trim(_)
         | Command::Retain(_)
         | Command::PageTrimmed(_)
-        | Command::ChunksReplaced(_)
         | Command::LossesChecked(_)
         | Command::AcceptLoss(_)
         | Command::StartErasurePass(_)
@@ -330,6 +337,35 @@ mod tests {
             least.unwrap().saturating_sub(command.encoded_len() as u64)
         });
         assert_eq!(reserve_left, [80, 75, 65, 20, 0]);
+    }
+
+    #[test]
+    fn references_with_long_suffixes_need_level_2() {
+        for (long_suffix, level) in [(false, 1), (true, 2)] {
+            let chunk = stored::ChunkRef {
+                long_suffix,
+                ..Default::default()
+            };
+            let page = stored::PageRef {
+                long_suffix,
+                ..Default::default()
+            };
+            let commands = [
+                Command::ChunkCommitted(stored::ChunkCommitted {
+                    chunk: Some(chunk.clone()),
+                    ..Default::default()
+                }),
+                Command::ChunksReplaced(stored::ChunksReplaced {
+                    chunks: vec![stored::ChunkRef::default(), chunk],
+                    ..Default::default()
+                }),
+                Command::ChunksReplaced(stored::ChunksReplaced {
+                    page: Some(page),
+                    ..Default::default()
+                }),
+            ];
+            assert_eq!(commands.map(|it| class_and_level(&it).1), [level; 3]);
+        }
     }
 
     #[test]

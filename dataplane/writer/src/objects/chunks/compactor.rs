@@ -218,11 +218,7 @@ impl Compactor {
 
     /// Replaces the oldest chunk with one that starts at the batch with the first retained record.
     async fn drop_trimmed_records(&self, stream: &Stream) -> Result<(), Error> {
-        let ChunkUploader {
-            chunks: store,
-            entropy,
-            ..
-        } = &*self.uploader;
+        let store = &self.uploader.chunks;
         self.checked.lock().insert(stream.id, stream.first);
         let first = stream.first.get();
         let Some(section) = sections(stream, first..first + 1).next() else {
@@ -247,13 +243,8 @@ impl Compactor {
         let intent = rest.intent;
         let is_page = matches!(section, Section::Page(_));
         chunks.splice(..1, [trimmed, rest]);
-        self.uploader
-            .commit_replacement(
-                store
-                    .replacement(stream, (chunks, is_page), intent, &**entropy)
-                    .await?,
-            )
-            .await
+        let command = self.uploader.replacement(stream, (chunks, is_page), intent);
+        self.uploader.commit_replacement(command.await?).await
     }
 
     fn next_merge(&self, stream: &Stream, chunks: &[ChunkRef]) -> Option<Range<usize>> {
@@ -280,12 +271,6 @@ impl Compactor {
             is_urgent,
         }: Step,
     ) -> Result<(), Error> {
-        let ChunkUploader {
-            chunks: store,
-            entropy,
-            metrics,
-            ..
-        } = &*self.uploader;
         self.uploader
             .period
             .ownership
@@ -313,8 +298,9 @@ impl Compactor {
         } else {
             merged.iter().cloned().collect()
         };
-        let command = store
-            .replacement(&stream, (chunks, is_page), intent, &**entropy)
+        let command = self
+            .uploader
+            .replacement(&stream, (chunks, is_page), intent)
             .await?;
         let ChunkRef {
             base_offset,
@@ -327,7 +313,10 @@ impl Compactor {
             ..command
         };
         self.uploader.commit_replacement(command).await?;
-        metrics.chunks_merged.inc_by(merged_count as u64);
+        self.uploader
+            .metrics
+            .chunks_merged
+            .inc_by(merged_count as u64);
         Ok(())
     }
 
@@ -389,7 +378,7 @@ impl Compactor {
             read.map(|bytes| (source, bytes))
         });
         let sources = reads.buffered(CONCURRENT_READS).try_collect().await?;
-        let names = store.names.clone();
+        let names = self.uploader.handle.current_chunks().names;
         let entropy = Arc::clone(entropy);
         let intent = self.uploader.applied_index();
         // With a low priority, the merge could keep its memory from the uploads for long.

@@ -253,7 +253,7 @@ impl SectionChecker<'_> {
             .range(start..end)
             .rev()
             .filter_map(|(key, _)| names.parse_chunk(key));
-        inside.filter(|name| name.r != chunk.r)
+        inside.filter(move |name| *name != ChunkName::of(id, chunk))
     }
 
     /// Returns the `listed` chunks that have the last records of `gap`, in offset order. Returns none
@@ -345,7 +345,7 @@ impl SectionChecker<'_> {
                     return Ok(None);
                 }
                 let found = chunk
-                    .to_ref(&head, name.r)
+                    .to_ref(&head, &name)
                     .zip(chunk.header().digests(stream_key));
                 return Ok(found.filter(|(chunk, _)| names.chunk_of(name.stream_id, chunk) == key));
             }

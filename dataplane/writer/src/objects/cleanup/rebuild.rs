@@ -201,9 +201,9 @@ impl Rebuilder<'_> {
             batches.push(batch);
         }
         let entropy = &self.handle.parts.entropy;
+        let chunks = self.handle.current_chunks();
         let chunk =
-            lost_chunks::encrypt(self.chunks, entropy, self.stream, logged.place(), batches)
-                .await?;
+            lost_chunks::encrypt(&chunks, entropy, self.stream, logged.place(), batches).await?;
         if !logged.ends_with(&chunk.digest_after()) {
             let object = chunk.key().to_string();
             return Err(Error::Damaged(DamagedError { object }));

@@ -99,6 +99,7 @@ mod tests {
             base_offset: Offset::START,
             intent: u64::MAX,
             r: u64::MAX,
+            long_suffix: true,
         });
         for status in [
             Abandoned,

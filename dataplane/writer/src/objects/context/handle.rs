@@ -31,6 +31,7 @@ use crate::objects::context::snapshot_retention::SnapshotRetention;
 use crate::objects::owners::Owners;
 use crate::objects::ownership::BucketParts;
 use crate::objects::settings::{ShipperSettings, chunk_bytes};
+use crate::objects::store::ChunkStore;
 
 /// The maximum number of open seals, not counting explicit seal requests. Each one needs space in a
 /// log that may already be full.
@@ -65,6 +66,12 @@ pub struct ShipperHandle {
 }
 
 impl ShipperHandle {
+    /// Returns the store with which to create chunks and pages at the current feature level.
+    pub(crate) fn current_chunks(&self) -> ChunkStore {
+        let level = self.view.read(|state, _| state.feature_level());
+        self.parts.chunks.at_level(level)
+    }
+
     /// Creates the handle of one replica.
     #[must_use]
     pub fn new(parts: BucketParts, defaults: ShipperSettings) -> Self {

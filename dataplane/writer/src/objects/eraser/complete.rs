@@ -186,7 +186,7 @@ impl Eraser {
             let head = store.get_bytes(&key, HEAD_BYTES_MAX).await?;
             let found = Chunk::open("", &stream_key, &head)
                 .ok()
-                .and_then(|it| it.to_ref(&head, name.r))
+                .and_then(|it| it.to_ref(&head, &name))
                 .filter(|it| store.names.chunk_of(stream.id, it) == key);
             match found {
                 Some(it) if erasures.rules.may_select(&it.offsets()) => {

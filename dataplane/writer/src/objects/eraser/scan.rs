@@ -160,7 +160,7 @@ impl Eraser {
         for _ in 0..READS_MAX {
             let stream_key = store.stream_key(stream).map_err(Error::Key)?;
             let bytes = store.get_bytes(&key, source.total_len).await?;
-            let names = store.names.clone();
+            let names = self.uploader.handle.current_chunks().names;
             let source = source.clone();
             let rules = erasures.rules.clone();
             let entropy = Arc::clone(entropy);
@@ -205,11 +205,7 @@ impl Eraser {
         let offsets = first.base_offset..last.next_offset;
         // A snapshot after the oldest intent lets the cleaner delete that copy, so State must know it.
         let intent = first.intent;
-        let ChunkUploader {
-            chunks: store,
-            entropy,
-            ..
-        } = &*self.uploader;
+        let store = &self.uploader.chunks;
         let changed = || Error::Refused(ControlRefusal::IndexChanged);
         let stream = self.current(id).ok_or_else(changed)?;
         let section = sections(&stream, offsets.clone())
@@ -221,9 +217,7 @@ impl Eraser {
             *current.ok_or_else(changed)? = copy;
         }
         let content = (chunks, matches!(section, Section::Page(_)));
-        let command = store
-            .replacement(&stream, content, intent, &**entropy)
-            .await?;
+        let command = self.uploader.replacement(&stream, content, intent).await?;
         self.uploader
             .commit_replacement(ChunksReplaced {
                 merged_base_offset: offsets.start,

@@ -192,9 +192,14 @@ impl ChunkStore {
             return Ok(ChunksReplaced { chunks, ..command });
         }
         let stream_key = self.stream_key(stream).map_err(Error::Key)?;
-        let cluster_id = self.names.cluster_id();
-        let encrypted =
-            index_page::encrypt(cluster_id, stream.id, intent, &chunks, &stream_key, entropy);
+        let encrypted = index_page::encrypt(
+            &self.names,
+            stream.id,
+            intent,
+            &chunks,
+            &stream_key,
+            entropy,
+        );
         let (bytes, page) = encrypted.expect("the chunks of a section fit in a page");
         let key = self.names.page_of(stream.id, &page);
         // The name is new, so a condition could only refuse a retry of this put.

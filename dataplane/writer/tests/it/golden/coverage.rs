@@ -41,10 +41,12 @@ fn known_kinds() -> BTreeSet<String> {
     });
 
     // Each name, except for owner files and receipts, ends with its random part and an extension.
+    // That of a chunk or a page depends on the feature level.
     let endings = OBJECT_NAMES_SOURCE.split("{r:016x}.").skip(1);
     let objects = endings
         .filter_map(|rest| rest.split('"').next())
-        .chain(["json", "pyh"]);
+        .filter(|extension| *extension != "{suffix}")
+        .chain(["json", "pyh", "chunk", "pyc", "page", "pyi"]);
     commands
         .chain(entries.map(entry_kind))
         .chain(objects.map(object_kind))

@@ -1,4 +1,4 @@
-//! Runs five small Writers on simulated machines, and saves what they have stored.
+//! Runs six small Writers on simulated machines, and saves what they have stored.
 //!
 //! | Writer | History |
 //! | --- | --- |
@@ -7,6 +7,7 @@
 //! | `replicated` | three replicas, a survivor and two new members; their power is cut at the end |
 //! | `rebuilt` | a recovery from chunks alone, and a repaired chunk; it is stopped at the end |
 //! | `replaced` | a recovery, a record that is handed in, and unfinished erasures; it is stopped at the end |
+//! | `upgraded` | chunks and pages from before and after a raise of the feature level; it is stopped at the end |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,6 +80,7 @@ fn write_golden_data() {
         spawn("replicated", replicated),
         spawn("rebuilt", rebuilt),
         spawn("replaced", replaced),
+        spawn("upgraded", upgraded),
     ];
     let results = threads.map(|(name, thread)| (name, thread.join()));
     let writers = results.map(|(name, result)| {
@@ -200,7 +202,6 @@ async fn single() -> GoldenWriter {
     let MemberPhase::Serving(member) = phases.borrow().clone() else {
         panic!("not serving")
     };
-    raise_feature_level(&mut writer).await;
     Box::pin(drain_and_end_the_window(&mut writer)).await;
     Box::pin(append_in_every_way(&mut expected, &mut writer)).await;
     Box::pin(subscribe(&mut expected, &mut writer, &member)).await;
@@ -234,7 +235,7 @@ fn cluster_id() -> Bytes {
     Bytes::copy_from_slice(&CLUSTER)
 }
 
-/// Every history starts with this, so that the rest is stored in the newest formats.
+/// Lets the Writer store the rest of its history in the newest formats, as a new Writer does.
 async fn raise_feature_level(writer: &mut Writer) {
     let level = writer.get_info().await.feature_level_max;
     let request = pb::SetFeatureLevelRequest {
@@ -642,7 +643,6 @@ async fn recovered() -> GoldenWriter {
         ..Expected::default()
     };
     let (mut writer, _) = lost.bootstrap_with_tenants(config).await;
-    raise_feature_level(&mut writer).await;
     expected.declare(&mut writer, "ledger", |_| {}).await;
     expected.ship(&mut writer, "ledger", 3).await;
     expected.produce(&mut writer, "ledger", "bank").await;
@@ -750,7 +750,6 @@ async fn start_cluster(tasks: &'static [Task]) -> (Expected, Cluster) {
     }
     cluster.bootstrap().await.unwrap();
     assert_eq!(cluster.leader().await, 0);
-    raise_feature_level(&mut cluster[0]).await;
     (expected, cluster)
 }
 
@@ -824,7 +823,6 @@ async fn start_with_ledger(machine: &Machine) -> (Expected, Writer) {
         ..Expected::default()
     };
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
-    raise_feature_level(&mut writer).await;
     expected.declare(&mut writer, "ledger", |_| {}).await;
     expected.ship(&mut writer, "ledger", 2).await;
     (expected, writer)
@@ -847,11 +845,43 @@ async fn rebuilt() -> GoldenWriter {
     let mut config = quiet_config(&machine);
     config.chunks.chunk_age = SHORT_CHUNK_AGE;
     let mut writer = machine.start_with(config, |_| {}).await;
-    // Chunks have neither the feature level nor the declaration.
+    // Chunks show only the lowest feature level that they need, and no declaration.
     raise_feature_level(&mut writer).await;
     expected.declare(&mut writer, "ledger", |_| {}).await;
     expected.ship(&mut writer, "ledger", 2).await;
     repair_third_chunk(&mut writer, &machine).await;
+    expected.append(&mut writer, "ledger", 1).await;
+    Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
+}
+
+/// Stores a stream with both kinds of suffix, and a page that has chunks of both kinds.
+async fn upgraded() -> GoldenWriter {
+    let machine = Machine::new(&[Archiver, Shipper, Compactor, Checkpointer]);
+    set_keys(&machine, KEYS);
+    let mut config = quiet_config(&machine);
+    config.chunks.chunk_age = SHORT_CHUNK_AGE;
+    config.chunks.index.page_chunks_max = 4;
+    let mut expected = Expected {
+        segment_bytes: config.segment_bytes,
+        ..Expected::default()
+    };
+    let first_version = Config {
+        feature_level_max: 1,
+        ..config.clone()
+    };
+    let (mut writer, _) = machine.bootstrap_with_tenants(first_version).await;
+    // With this size, no chunks are merged.
+    expected
+        .declare(&mut writer, "ledger", |it| it.chunk_bytes = 1)
+        .await;
+    expected.ship(&mut writer, "ledger", 6).await;
+    wait_for_metric(&writer, "index_pages_stored_total", 1.0).await;
+    writer.stop().await;
+
+    let mut writer = machine.start_with(config, |_| {}).await;
+    raise_feature_level(&mut writer).await;
+    expected.ship(&mut writer, "ledger", 4).await;
+    wait_for_metric(&writer, "index_pages_stored_total", 1.0).await;
     expected.append(&mut writer, "ledger", 1).await;
     Box::pin(stop_after_a_snapshot(expected, writer, &machine)).await
 }

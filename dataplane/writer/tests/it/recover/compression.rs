@@ -31,7 +31,7 @@ async fn lost_chunk_and_live_records_are_rebuilt_from_frames() {
     lost.kill(writer).await;
     let mut keys = lost.store.objects().into_iter().map(|(key, _)| key);
     lost.store
-        .lose(&keys.find(|key| key.as_str().ends_with(".pyc")).unwrap());
+        .lose(&keys.find(|key| key.as_str().ends_with(".chunk")).unwrap());
 
     let machine = replacement_machine(&lost);
     recover(&machine, DEFAULT).await.unwrap();

@@ -39,6 +39,7 @@ fn old_keys(epoch: u64, index: u64) -> [ObjectKey; 3] {
         base_offset: Offset::new(index),
         intent: 1,
         r: 1,
+        long_suffix: true,
     };
     let object = ArchiveName {
         epoch,

@@ -342,6 +342,7 @@ async fn export_names_a_gap_in_the_archive() {
 
 fn undone(stream: Option<&str>, message: &str) -> UndoneChange {
     UndoneChange {
+        concerns_erasures: message.contains("may undo erasures"),
         stream: stream.map(str::to_owned),
         message: message.to_owned(),
     }
@@ -501,6 +502,7 @@ async fn objects_that_were_never_deleted_are_not_listed() {
             base_offset: Offset::new(index),
             intent: 1,
             r: 1,
+            long_suffix: true,
         };
         let object = ArchiveName {
             epoch,

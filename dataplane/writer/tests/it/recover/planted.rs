@@ -178,6 +178,7 @@ async fn planted_format_stops_only_a_recovery_from_chunks() {
         base_offset: Offset::new(9),
         intent: LAST_INDEX,
         r: 1,
+        long_suffix: true,
     });
     machine.store.tamper(&chunk, Bytes::new());
 

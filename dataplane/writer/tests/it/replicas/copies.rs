@@ -167,7 +167,7 @@ async fn replica_on_an_outdated_store_cannot_continue() {
     cluster.kill(1).await;
     let error = cluster.survive(2).await.error;
     assert!(
-        error.starts_with("the object store lacks") && error.contains(".pyc"),
+        error.starts_with("the object store lacks") && error.contains(".chunk"),
         "{error}"
     );
     cluster

@@ -195,7 +195,7 @@ async fn next_leader_uploads_open_seals_and_sweeps_duplicates() {
     // The chunk reaches the store only after the leader has lost its majority.
     cluster
         .store()
-        .slow_down_puts(".pyc", Duration::from_millis(500));
+        .slow_down_puts(".chunk", Duration::from_millis(500));
     cluster[old].append("a", &["1"]).await;
     cluster[old].seal_only("a").await;
     cluster.network.isolate(old);

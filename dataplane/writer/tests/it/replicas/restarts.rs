@@ -153,7 +153,7 @@ async fn hiccups_neither_cancel_nor_repeat_an_upload() {
     for (base, put_ms) in (2..).zip([500, 1_200, 15_000]) {
         cluster
             .store()
-            .slow_down_puts(".pyc", Duration::from_millis(put_ms));
+            .slow_down_puts(".chunk", Duration::from_millis(put_ms));
         cluster[1].append("a", &["x"]).await;
         cluster[1].seal_only("a").await;
         cluster

@@ -49,7 +49,7 @@ async fn level_rises_only_when_every_member_has_just_announced_it() {
             .raise_level()
             .await
             .unwrap_err()
-            .starts_with("replica 3 supports feature levels up to 1,")
+            .starts_with("replica 3 supports feature levels up to 2,")
     );
     cluster.run_version(2, TEST_FEATURE_LEVEL).await;
     cluster.stop(2).await;
@@ -73,7 +73,7 @@ async fn level_rises_only_when_every_member_has_just_announced_it() {
             .change(&[2], &[])
             .await
             .unwrap_err()
-            .starts_with("replica 4 supports feature levels up to 1,")
+            .starts_with("replica 4 supports feature levels up to 2,")
     );
 }
 

@@ -521,7 +521,7 @@ impl ChunkUploader {
         permit: BuildPermit,
     ) -> Result<(ChunkBuild, oneshot::Receiver<[u8; DIGEST_LEN]>), Error> {
         let stream_key = self.chunks.stream_key(stream).map_err(Error::Key)?;
-        let names = self.chunks.names.clone();
+        let names = self.handle.current_chunks().names;
         let entropy = Arc::clone(&self.entropy);
         let stream_id = stream.id;
         let (sender, digest_after) = oneshot::channel();
@@ -595,6 +595,18 @@ impl ChunkUploader {
             .await
             .map_err(Error::Ownership)?;
         within_timeout(encrypted.chunk_ref().total_len, self.put(encrypted)).await?
+    }
+
+    /// Works like [`ChunkStore::replacement`], at the current feature level.
+    pub(crate) async fn replacement(
+        &self,
+        stream: &Stream,
+        content: (Vec<stored::ChunkRef>, bool),
+        intent: u64,
+    ) -> Result<stored::ChunksReplaced, Error> {
+        let store = self.handle.current_chunks();
+        let command = store.replacement(stream, content, intent, &*self.entropy);
+        Ok(command.await?)
     }
 
     /// Confirms the ownership, and commits a change of the index.

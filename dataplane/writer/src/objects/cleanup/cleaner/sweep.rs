@@ -460,7 +460,7 @@ impl ObjectCleaner {
         if checked.repaired.is_empty() {
             return Ok(false);
         }
-        let chunks = &self.deleter.chunks;
+        let chunks = self.handle.current_chunks();
         let entropy = &*self.handle.parts.entropy;
         let content = (checked.chunks.clone(), matches!(section, Section::Page(_)));
         let intent = self
