@@ -86,7 +86,7 @@ class Pages(ConsoleTestCase):
         expect(self.main.locator("svg title").last).to_have_text(re.compile(r" UTC: ([\d,]+ records|unknown)$"))
         self.screenshot("subscriptions", full_page=True)
         suggested = self.main.locator("pre", has_text="pyramid sub skip").inner_text()
-        self.pyramid(*suggested.replace("TEXT", "poison").split()[1:], "--yes")
+        self.pyramid(*suggested.split()[1:], "--reason=poison", "--yes")
         self.click("Overview")
         self.shows("No problem was found")
 
@@ -183,7 +183,7 @@ class Pages(ConsoleTestCase):
         self.open(self.dev["console"])
         self.shows("Show record 0 of orders")
         [skip] = [it for it in self.assert_same_advice("dev-orders") if " skip " in it]
-        self.pyramid(*skip.replace("TEXT", "bad").split()[1:], "--yes")
+        self.pyramid(*skip.split()[1:], "--reason=bad", "--yes")
         self.until("the record is parked", lambda: self.records("parked"))
 
     def test_forged_parked_position_is_not_a_link(self):
@@ -224,7 +224,7 @@ class Pages(ConsoleTestCase):
         expect(self.main.locator("tbody tr", has_text="dev-orders")).to_have_count(3)
         self.shows("Only the worst shards are shown.")
 
-        self.pyramid(*suggested.replace("TEXT", "till").split()[1:], "--to=4", "--key=customer-17", "--yes")
+        self.pyramid(*suggested.split()[1:], "--reason=till", "--to=4", "--key=customer-17", "--yes")
         self.click("dev-orders")
         self.shows("Skips the key customer-17 in orders at offsets 1 to 3: till")
         self.shows("No record is waiting")
