@@ -157,8 +157,8 @@ pub struct Config {
     pub local: Option<SocketAddr>,
     /// The address for Kafka producers, or `None` to disable it.
     pub kafka: Option<SocketAddr>,
-    /// The outbox to send, or `None` to disable it.
-    pub outbox: Option<outbox::Config>,
+    /// The outboxes to send. The flags name at most one.
+    pub outboxes: Vec<outbox::Config>,
     /// The address for health checks and metrics, or `None` to disable them.
     pub ops: Option<SocketAddr>,
     /// The condition under which the pod reports ready.
@@ -259,7 +259,7 @@ impl TryFrom<Args> for Config {
         };
         let headers = args.headers_dir.as_deref().map(FixedHeaders::read);
         let headers = headers.transpose()?.unwrap_or_default();
-        let outbox = args.outbox.to_config()?;
+        let outboxes = args.outbox.to_config()?.into_iter().collect();
         let mut subscriptions: Vec<Subscription> = Vec::new();
         for text in texts {
             let mut subscription = parse_subscription(&text, limits)
@@ -288,7 +288,7 @@ impl TryFrom<Args> for Config {
             pod: args.pod_name.unwrap_or_else(random_pod_name),
             local: Some(args.local_listen),
             kafka: args.kafka,
-            outbox,
+            outboxes,
             ops: Some(args.ops_listen),
             readiness: args.readiness,
             store_dir: args.store_dir,
@@ -366,7 +366,7 @@ mod tests {
             pod: "pusher".to_owned(),
             local: Some("127.0.0.1:7410".parse().unwrap()),
             kafka: None,
-            outbox: None,
+            outboxes: Vec::new(),
             ops: Some("127.0.0.1:7411".parse().unwrap()),
             readiness: Readiness::Local,
             store_dir: None,

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use crate::application::cursor_request::{self, Reply};
 use crate::application::negotiation::PushOutcome;
 use crate::application::{self, PushFailure};
+use crate::outbox::Outbox;
 use crate::routes::Routes;
 use crate::status::{RetryCause, StatusBoard};
 
@@ -148,13 +149,14 @@ impl Metrics {
     pub(crate) fn registry(
         &self,
         board: StatusBoard,
+        outboxes: &[Outbox],
         routes: watch::Receiver<Arc<Routes>>,
         certificate: WatchCertificate,
     ) -> Registry {
         let mut registry = Registry::with_prefix(PREFIX);
         self.register(&mut registry);
         register(&mut registry, RoutesCollector(routes));
-        register(&mut registry, OutboxCollector(board.outbox().clone()));
+        register(&mut registry, OutboxCollector(outboxes.to_vec()));
         register(&mut registry, StatusCollector(board));
         register_certificate(&mut registry, certificate);
         registry
@@ -226,33 +228,56 @@ impl Collector for RoutesCollector {
     }
 }
 
-/// Collects the gauges of the outbox at scrape time. An unknown value has no series.
-struct OutboxCollector(pyramid_outbox::Status);
+/// Collects the gauges of the outboxes at scrape time. An unknown value has no series. If there are
+/// several outboxes, each series also has the label `outbox`.
+struct OutboxCollector(Vec<Outbox>);
 
 impl Collector for OutboxCollector {
     fn collect(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
-        let streams = self.0.streams();
-        let labeled = || {
-            streams
-                .iter()
-                .map(|it| ([("stream", it.stream.as_str())], it))
+        let has_several = self.0.len() > 1;
+        let named = || {
+            let outboxes = self.0.iter();
+            outboxes.map(|it| {
+                (
+                    ("outbox", it.name.as_deref().unwrap_or_default()),
+                    &it.status,
+                )
+            })
         };
+        let streams: Vec<_> = named()
+            .flat_map(|(outbox, status)| status.streams().into_iter().map(move |it| (outbox, it)))
+            .collect();
+        let labeled = || {
+            let streams = streams.iter();
+            streams.map(|(outbox, it)| ([("stream", it.stream.as_str()), *outbox], it))
+        };
+        // A macro, because the gauges differ in the types of their values.
+        macro_rules! stream_gauges {
+            ($name:expr, $unit:expr, $help:expr, $series:expr $(,)?) => {
+                if has_several {
+                    scrape.gauges($name, $unit, $help, $series)
+                } else {
+                    let series = $series.map(|([stream, _], value)| ([stream], value));
+                    scrape.gauges($name, $unit, $help, series)
+                }
+            };
+        }
         let backlogs = || labeled().filter_map(|(labels, it)| Some((labels, it.backlog.as_ref()?)));
-        scrape.gauges(
+        stream_gauges!(
             "outbox_unsent_rows",
             None,
             "Rows of the outbox that are not in their stream yet, counted up to 10000; absent \
              while unknown. Labels: stream. Stable",
             backlogs().map(|(labels, backlog)| (labels, backlog.rows)),
         )?;
-        scrape.gauges(
+        stream_gauges!(
             "outbox_oldest_unsent_age",
             Some(Unit::Seconds),
             "Age of the oldest unsent row of the outbox, or 0 if there is none; absent while \
              unknown. Labels: stream. Stable",
             backlogs().map(|(labels, backlog)| (labels, backlog.oldest_age.as_secs_f64())),
         )?;
-        scrape.gauges(
+        stream_gauges!(
             "outbox_lost_transactions",
             None,
             "Records whose transactions the outbox's database has lost, until a person deletes \
@@ -260,31 +285,34 @@ impl Collector for OutboxCollector {
              stream. Stable",
             backlogs().map(|(labels, backlog)| (labels, backlog.lost_transactions)),
         )?;
-        scrape.gauge(
-            "outbox_throttled",
-            None,
-            "1 while the pusher polls its outbox less often, because its queries are expensive \
-             for the database. Stable",
-            u64::from(self.0.is_throttled()),
-        )?;
-        scrape.gauges(
+        let name = "outbox_throttled";
+        let help = "1 while the pusher polls its outbox less often, because its queries are \
+                    expensive for the database. Stable";
+        let throttled = named().map(|(outbox, it)| ([outbox], u64::from(it.is_throttled())));
+        if has_several {
+            scrape.gauges(name, None, help, throttled)?;
+        } else {
+            scrape.gauge(name, None, help, throttled.map(|(_, it)| it).sum::<u64>())?;
+        }
+        stream_gauges!(
             "outbox_paused",
             None,
             "1 if the outbox is paused for a stream that this pusher sends; absent while unknown. \
              Labels: stream. Stable",
             labeled().filter_map(|(labels, it)| Some((labels, u64::from(it.is_paused?)))),
         )?;
-        let errors = streams.iter().filter_map(|it| {
-            let reason = it.error.as_ref()?.reason;
-            Some(([("stream", it.stream.as_str()), ("reason", reason)], 1_u64))
+        let name = "outbox_error";
+        let help = "1 while the outbox cannot send to a stream, with the reason of the last error. \
+                    Labels: stream, reason. Stable";
+        let errors = labeled().filter_map(|([stream, outbox], it)| {
+            let reason = ("reason", it.error.as_ref()?.reason);
+            Some(([stream, reason, outbox], 1_u64))
         });
-        scrape.gauges(
-            "outbox_error",
-            None,
-            "1 while the outbox cannot send to a stream, with the reason of the last error. \
-             Labels: stream, reason. Stable",
-            errors,
-        )
+        if has_several {
+            return scrape.gauges(name, None, help, errors);
+        }
+        let errors = errors.map(|([stream, reason, _], value)| ([stream, reason], value));
+        scrape.gauges(name, None, help, errors)
     }
 }
 

@@ -1,12 +1,14 @@
-//! The flags of the outbox, which a standalone pusher, a pod and `pyramid dev` share.
+//! The flags of the outbox, which a standalone pusher, a pod and `pyramid dev` share. Only
+//! `pyramid dev` sends several outboxes, which then have names in its logs and metrics.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 pub use pyramid_outbox::Config;
-use pyramid_outbox::STREAMS_MAX;
-use pyramid_outbox::connection::Source;
+pub use pyramid_outbox::connection::Source;
+use pyramid_outbox::{STREAMS_MAX, Status};
 use pyramid_protocol::StreamName;
 
 /// The heading in `--help`.
@@ -66,22 +68,7 @@ impl Args {
         let Some(source) = self.outbox_url.clone().or(directory) else {
             return Ok(None);
         };
-        let given = self.outbox.len();
-        if given > STREAMS_MAX {
-            return Err(Error::TooMany { given });
-        }
-        let mut seen = BTreeSet::new();
-        for stream in &self.outbox {
-            let text = stream.as_str();
-            if text.contains('*') || text != text.trim() {
-                let text = text.to_owned();
-                return Err(Error::Name { text });
-            }
-            if !seen.insert(stream) {
-                let stream = stream.clone();
-                return Err(Error::Duplicate { stream });
-            }
-        }
+        check_streams(&self.outbox)?;
         let streams = self.outbox.clone();
         Ok(Some(Config {
             streams,
@@ -89,6 +76,83 @@ impl Args {
             lets_database_be_dropped: false,
         }))
     }
+}
+
+/// Checks the streams of one outbox.
+///
+/// # Errors
+///
+/// Fails if the list is invalid.
+pub fn check_streams(streams: &[StreamName]) -> Result<(), Error> {
+    let given = streams.len();
+    if given > STREAMS_MAX {
+        return Err(Error::TooMany { given });
+    }
+    let mut seen = BTreeSet::new();
+    for stream in streams {
+        let text = stream.as_str();
+        if text.contains('*') || text != text.trim() {
+            let text = text.to_owned();
+            return Err(Error::Name { text });
+        }
+        if !seen.insert(stream) {
+            let stream = stream.clone();
+            return Err(Error::Duplicate { stream });
+        }
+    }
+    Ok(())
+}
+
+/// Returns a different name for each outbox. No name contains a password.
+#[must_use]
+pub fn names(configs: &[Config]) -> Vec<String> {
+    let mut names = Vec::new();
+    for (number, config) in (1..).zip(configs) {
+        let mut name = config.source.name();
+        // URLs can differ in a part that the name omits.
+        while names.contains(&name) {
+            name = format!("{name} #{number}");
+        }
+        names.push(name);
+    }
+    names
+}
+
+tokio::task_local! {
+    static NAME: Option<Arc<str>>;
+}
+
+/// Returns the name of the outbox whose code is running, if its pusher sends several.
+#[must_use]
+pub fn current_name() -> Option<Arc<str>> {
+    NAME.try_with(Clone::clone).ok().flatten()
+}
+
+/// One of the outboxes of a pusher.
+#[derive(Clone, Debug)]
+pub(crate) struct Outbox {
+    /// The only outbox of a pusher has no name.
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) config: Config,
+    pub(crate) status: Status,
+}
+
+impl Outbox {
+    pub(crate) fn all(configs: Vec<Config>) -> Vec<Self> {
+        let has_several = configs.len() > 1;
+        let named = names(&configs).into_iter().zip(configs);
+        let outboxes = named.map(|(name, config)| Self {
+            name: has_several.then(|| name.into()),
+            config,
+            status: Status::default(),
+        });
+        outboxes.collect()
+    }
+}
+
+/// Runs `work` with this [`current_name`].
+pub(crate) async fn with_name(name: Option<Arc<str>>, work: impl Future<Output = ()>) {
+    NAME.scope(name, work).await;
 }
 
 #[cfg(test)]
@@ -145,6 +209,28 @@ mod tests {
             let text = text.to_owned();
             assert_eq!(listed, Err(Error::Name { text }));
         }
+    }
+
+    #[test]
+    fn names_differ_and_have_no_password() {
+        let configs = [
+            "postgresql://app:hunter2@db/shop",
+            "postgresql://app@db/shop?password=hunter2",
+            "postgresql://a,b:6432/shop?schema=billing&sslmode=require",
+            "postgresql://app:hunter2/x@db/shop",
+        ]
+        .map(|url| Config {
+            lets_database_be_dropped: false,
+            streams: Vec::new(),
+            source: Source::Url(url.to_owned()),
+        });
+        let expected = [
+            "app@db:5432/shop",
+            "app@db:5432/shop #2",
+            "a:5432,b:6432/shop?schema=billing",
+            "invalid URL",
+        ];
+        assert_eq!(names(&configs), expected);
     }
 
     #[test]

@@ -151,7 +151,7 @@ pub fn run_with(
             subscriptions: config.subscriptions.iter().map(qualified_name).collect(),
             connect_application: environment.connect,
             pod: config.pod_name,
-            outbox: config.outbox,
+            outboxes: config.outbox.into_iter().collect(),
             readiness: config.readiness,
             pushes_max: config.pushes_max,
             memory_bytes: config.memory_bytes,

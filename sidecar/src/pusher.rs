@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use pyramid_client::{Client, connection};
 use pyramid_runtime::net::{self, Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Entropy, SystemClock, SystemEntropy};
@@ -30,7 +30,7 @@ use crate::local::applied::PositionQueries;
 use crate::local::limits::Limits;
 use crate::memory::MemoryShares;
 use crate::metrics::Metrics;
-use crate::outbox;
+use crate::outbox::{self, Outbox};
 use crate::routes::{DeliveryRoute, Routes, Upstream};
 use crate::status::StatusBoard;
 use crate::subscription::SubscriptionTask;
@@ -253,7 +253,7 @@ pub fn run_with(
             subscriptions: names,
             connect_application,
             pod,
-            outbox: config.outbox,
+            outboxes: config.outboxes,
             readiness,
             pushes_max,
             memory_bytes: config.memory_bytes,
@@ -285,7 +285,7 @@ pub(crate) struct PusherParts {
     pub(crate) subscriptions: Vec<Arc<str>>,
     pub(crate) connect_application: Arc<dyn Connect>,
     pub(crate) pod: String,
-    pub(crate) outbox: Option<outbox::Config>,
+    pub(crate) outboxes: Vec<outbox::Config>,
     pub(crate) readiness: Readiness,
     pub(crate) pushes_max: usize,
     pub(crate) memory_bytes: usize,
@@ -296,8 +296,8 @@ pub(crate) struct PusherParts {
     /// The token that is cancelled when any task exits, so that the pusher never keeps running
     /// partially.
     pub(crate) stop: CancellationToken,
-    /// Ends `tasks`. It follows `stop` once the outbox has sent its last rows, for which a short Job may
-    /// still need its first certificate.
+    /// Ends `tasks`. It follows `stop` once the outboxes have sent their last rows, for which a short Job
+    /// may still need its first certificate.
     pub(crate) stop_routing: CancellationToken,
 }
 
@@ -335,7 +335,8 @@ pub(crate) async fn serve(
         routes.clone(),
         graceful_stop.stop_token().clone(),
     ));
-    let registry = metrics.registry(board.clone(), routes.clone(), parts.certificate);
+    let outboxes = Outbox::all(parts.outboxes);
+    let registry = metrics.registry(board.clone(), &outboxes, routes.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
     watching.spawn(board.clone().log_stalls());
     let shares = MemoryShares::of(parts.memory_bytes);
@@ -385,25 +386,23 @@ pub(crate) async fn serve(
         queries,
         graceful_stop,
     };
-    // The outbox ignores a graceful stop, because the application publishes until it exits.
-    let outbox = parts.outbox.map(|config| {
-        let service = service.clone();
+    // An outbox ignores a graceful stop, because the application publishes until it exits.
+    let sending = join_all(outboxes.into_iter().map(|outbox| {
+        let pod = parts.pod.clone();
         local::outbox::send(
-            service,
-            parts.pod,
-            config,
+            service.clone(),
+            pod,
+            outbox,
             stop.clone(),
             timing.graceful_stop,
         )
-    });
+    }));
     let stopped = stop.clone().cancelled_owned();
     let stop_routing = parts.stop_routing.drop_guard();
     tasks.spawn(async move {
         let _stop_routing = stop_routing;
-        match outbox {
-            Some(outbox) => outbox.await,
-            None => stopped.await,
-        }
+        sending.await;
+        stopped.await;
         Ok(())
     });
     let kafka_address = kafka.as_ref().map(|(address, _)| *address);

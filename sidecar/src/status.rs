@@ -235,7 +235,6 @@ struct BoardInner {
     /// The streams that have caught up at least once.
     caught_up: Mutex<BTreeSet<SubscribedStream>>,
     appends: AppendHealth,
-    outbox: pyramid_outbox::Status,
     started_at: Instant,
 }
 
@@ -252,7 +251,6 @@ impl StatusBoard {
             links,
             caught_up: Mutex::default(),
             appends: AppendHealth::default(),
-            outbox: pyramid_outbox::Status::default(),
             started_at: Instant::now(),
         }))
     }
@@ -260,11 +258,6 @@ impl StatusBoard {
     /// Returns the state of the application's appends.
     pub(crate) fn appends(&self) -> &AppendHealth {
         &self.0.appends
-    }
-
-    /// Returns the state of the outbox, which has no streams if it is disabled.
-    pub(crate) fn outbox(&self) -> &pyramid_outbox::Status {
-        &self.0.outbox
     }
 
     /// Returns why a handler keeps its Pod from becoming ready, if it does.

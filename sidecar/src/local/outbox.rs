@@ -10,7 +10,7 @@ use pyramid_runtime::Reservation;
 use tokio_util::sync::CancellationToken;
 
 use super::LocalService;
-use crate::outbox::Config;
+use crate::outbox::{self, Outbox};
 
 /// What an append needs besides the copies of its records: its session.
 const APPEND_OVERHEAD_BYTES: usize = 64 << 10;
@@ -20,17 +20,27 @@ const APPEND_OVERHEAD_BYTES: usize = 64 << 10;
 pub(crate) async fn send(
     service: LocalService,
     pod: String,
-    config: Config,
+    outbox: Outbox,
     stop: CancellationToken,
     stop_timeout: Duration,
 ) {
-    let status = service.board.outbox().clone();
+    let Outbox {
+        name,
+        config,
+        status,
+    } = outbox;
+    // The Writer shows this in the status of a stream, to which several of the outboxes may send.
+    let pod = match &name {
+        Some(name) => format!("{pod} ({name})"),
+        None => pod,
+    };
     let grace = GracePeriod {
         start: service.graceful_stop.stop_token().clone(),
         duration: stop_timeout,
     };
     let host = Arc::new(OutboxHost { service, pod });
-    pyramid_outbox::run(host, config, status, stop, grace).await;
+    let work = pyramid_outbox::run(host, config, status, stop, grace);
+    outbox::with_name(name, work).await;
 }
 
 struct OutboxHost {

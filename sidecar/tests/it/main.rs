@@ -96,7 +96,7 @@ fn config(writer: &FakeWriter, subscriptions: &[(&str, &FakeApplication)]) -> Co
         pod: "pod".to_owned(),
         local: None,
         kafka: None,
-        outbox: None,
+        outboxes: Vec::new(),
         ops: None,
         readiness: Readiness::CaughtUp,
         store_dir: None,

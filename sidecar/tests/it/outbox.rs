@@ -15,11 +15,11 @@ async fn missing_database_is_reported_and_stops_nothing() {
     let application = FakeApplication::start().await;
     let secret = tempfile::tempdir().unwrap();
     let config = Config {
-        outbox: Some(outbox::Config {
+        outboxes: vec![outbox::Config {
             lets_database_be_dropped: false,
             streams: vec!["a".parse().unwrap()],
             source: Source::Directory(secret.path().to_owned()),
-        }),
+        }],
         ..config(&writer, &[("s", &application)])
     };
     let pusher = TestPusher::start_with(&writer, config).await;

@@ -10,18 +10,20 @@
 //! Shutdown stops the pusher and then the Writer. A second signal exits immediately, which loses no
 //! acknowledged records.
 
+mod banner;
 mod console;
+mod logging;
 #[cfg(feature = "kubernetes")]
 mod manifests;
 #[cfg(not(feature = "kubernetes"))]
 #[path = "dev/no_manifests.rs"]
 mod manifests;
+mod outboxes;
 mod plan;
 mod pusher;
 mod subscriptions;
 mod supervisor;
 
-use std::fmt::Write;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -36,7 +38,6 @@ use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::config::Timing;
 use pyramid_pusher::health::Readiness;
-use pyramid_pusher::outbox;
 use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::ClusterId;
@@ -53,9 +54,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::banner::{ProvisionResult, banner};
 use self::console::serve_console;
 use self::manifests::Manifests;
-use self::plan::{Delivery, NETWORK_HEADING, Plan, PlanArgs};
+use self::plan::{NETWORK_HEADING, Plan, PlanArgs};
 use self::pusher::{DevPusher, Reloader, SharedListener};
 use self::supervisor::{ChildSpec, Supervisor};
 use crate::admin::replicas::ReplicaClients;
@@ -64,7 +66,8 @@ use crate::certificates::{self, CertificateDirs, DevCertificates};
 use crate::dev_dir::layout::{self, ListenAddresses, ReplicaInfo};
 use crate::dev_dir::store::{self, SelectedStore};
 use crate::dev_dir::{self, DATA_DIR, DevDir, DevInfo};
-use crate::output::{Output, OutputClosed, print_notice, shell_quote};
+use crate::offer;
+use crate::output::{Output, OutputClosed, print_notice};
 use crate::signals::{EXIT_INTERRUPTED, SignalListener};
 
 /// The maximum number of concurrent pushes across all streams.
@@ -91,6 +94,9 @@ Examples:
   pyramid dev --outbox orders --outbox-url postgresql://localhost/shop
                                                # Create `orders`, and send it what the application
                                                # publishes in this database
+  pyramid dev --outbox orders --outbox-url postgresql://localhost/shop \\
+    --outbox invoices --outbox-url postgresql://localhost/billing
+                                               # Send the outboxes of two databases
   pyramid dev -f manifests.yaml                # Run the Streams and Subscriptions of production
   pyramid dev --subscribe billing:orders=50051 --park-to billing-parked
                                                # Copy rejected records to that stream and continue
@@ -256,7 +262,7 @@ fn wal_bytes_max(limits: &LimitArgs, volume: Option<Volume>) -> u64 {
 
 /// Runs until a signal arrives or a component fails.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    logs::init(&args.log, args.log_format).context("--log")?;
+    logging::init(&args.log, args.log_format).context("--log")?;
     logs::abort_on_panic();
     if let Some(ChildSpec {
         replica,
@@ -286,6 +292,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     check_free_space(&args.data_dir, &args.limits, args.replicas.unwrap_or(1))?;
     let mut signals = SignalListener::listen()?;
     let dir = DevDir::open(&args.data_dir).await?;
+    offer::remember_data_dir(&dir.path);
     let listen = ListenAddresses {
         writer: args.listen,
         admin: args.admin_listen,
@@ -555,7 +562,7 @@ impl StartupContext<'_> {
             .as_ref()
             .map(|it| connectable_address(it.address));
         let pusher_ops = Some(pusher.ops.address);
-        let outbox = pusher.config.outbox.clone();
+        let outboxes = pusher.config.outboxes.clone();
         let reloader = Reloader {
             initial_plan: plan.clone(),
             args: args.plan.clone(),
@@ -593,7 +600,7 @@ impl StartupContext<'_> {
             ));
         }
         let url = serve_console(args, &running, tasks, stop).await?;
-        let banner = banner(&running, &url, dir, &plan, outbox.as_ref(), &provisioned);
+        let banner = banner(&running, &url, dir, &plan, &outboxes, &provisioned);
         match output.print_all(banner.lines(), [StartupInfo::new(&running, &url)]) {
             // Keep running even if the parent process has closed standard output.
             Err(error) if error.is::<OutputClosed>() => Ok(()),
@@ -614,10 +621,7 @@ impl StartupContext<'_> {
             pod: "dev".to_owned(),
             local: None,
             kafka: None,
-            outbox: args.plan.outbox.to_config()?.map(|it| outbox::Config {
-                lets_database_be_dropped: true,
-                ..it
-            }),
+            outboxes: args.plan.outboxes.to_configs()?,
             ops: None,
             readiness: Readiness::Local,
             store_dir: store.directory.clone(),
@@ -795,15 +799,6 @@ impl ComponentTasks {
     }
 }
 
-/// The result of provisioning.
-struct ProvisionResult {
-    cluster_id: ClusterId,
-    /// The node id of the leader.
-    leader: u64,
-    /// The streams that were newly created.
-    created: Vec<StreamName>,
-}
-
 /// Bootstraps a new cluster, and applies pending grants and the plan.
 async fn provision(
     admin: &mut AdminConnection,
@@ -860,134 +855,6 @@ async fn grant_on_all_streams(admin: &mut AdminConnection) -> anyhow::Result<()>
         }
     }
     Ok(())
-}
-
-fn join(streams: &[StreamName]) -> String {
-    let names: Vec<_> = streams.iter().map(StreamName::as_str).collect();
-    names.join(", ")
-}
-
-/// Returns the startup message, with the addresses and suggested next commands.
-fn banner(
-    running: &DevInfo,
-    console: &str,
-    dir: &DevDir,
-    plan: &Plan,
-    outbox: Option<&outbox::Config>,
-    provisioned: &ProvisionResult,
-) -> String {
-    let mut text = String::from("Pyramid is ready.\n\n");
-    let mut row = |name: &str, value: &str| {
-        writeln!(text, "  {name:<8}{value}").expect("writing to a String cannot fail");
-    };
-    row("Console", console);
-    for replica in &running.replicas {
-        let pid = replica
-            .pid()
-            .map_or("not running".to_owned(), |pid| format!("pid {pid}"));
-        let role = if u64::from(replica.id) == provisioned.leader {
-            ", leader"
-        } else {
-            ""
-        };
-        row(
-            "Writer",
-            &format!("{}  (replica {}, {pid}{role})", replica.writer, replica.id),
-        );
-    }
-    if running.replicas.is_empty() {
-        row("Writer", &running.writer.to_string());
-    }
-    row("Admin", &running.addresses().1.join(","));
-    row(
-        "Local",
-        &format!("{}  (for applications, with gRPC or HTTP)", running.local),
-    );
-    if let Some(address) = running.kafka {
-        row("Kafka", &format!("{address}  (for producers only)"));
-    }
-    let writer = if running.replicas.is_empty() {
-        "Writer"
-    } else {
-        "same port on each replica"
-    };
-    for (component, address) in [(writer, running.ops), ("pusher", running.pusher_ops)] {
-        if let Some(address) = address {
-            row(
-                "Metrics",
-                &format!("http://{address}/metrics  ({component})"),
-            );
-        }
-    }
-    let data = dir.path.display();
-    row(
-        "Data",
-        &format!("{data}  (log, encryption key in kek, certificates in tls/)"),
-    );
-    row("Chunks", &running.object_store);
-    for Delivery {
-        subscription,
-        target,
-        ..
-    } in &plan.deliveries
-    {
-        let pb::PutSubscription {
-            name,
-            streams,
-            parking,
-            ..
-        } = subscription;
-        let parked = parking
-            .as_ref()
-            .map(|it| format!(", parks in {}", it.stream));
-        let streams = streams.join(", ");
-        let parked = parked.unwrap_or_default();
-        row(
-            "Push",
-            &format!("{streams} → {target}  (subscription {name}{parked})"),
-        );
-    }
-    if let Some(outbox) = outbox {
-        row("Outbox", &format!("PostgreSQL → {}", join(&outbox.streams)));
-    }
-    if !provisioned.created.is_empty() {
-        row("Created", &join(&provisioned.created));
-    }
-    let subscribed = plan
-        .deliveries
-        .first()
-        .and_then(|it| it.subscription.streams.first());
-    let declared =
-        subscribed
-            .map(String::as_str)
-            .or(plan.streams.keys().next().map(StreamName::as_str));
-    let stream = shell_quote(declared.unwrap_or("orders"));
-    // Other commands default to the same data directory.
-    if Path::new(DATA_DIR).canonicalize().ok().as_ref() == Some(&dir.path) {
-        text.push_str("\nIn another terminal, in the same directory:\n\n");
-    } else {
-        text.push_str("\nIn another terminal:\n\n");
-        let path = dir.path.display().to_string();
-        text.push_str(&format!(
-            "  export PYRAMID_DATA_DIR={}\n",
-            shell_quote(&path)
-        ));
-    }
-    if declared.is_none() {
-        text.push_str(&format!("  pyramid stream create {stream}\n"));
-    }
-    text.push_str(&format!(
-        "  echo '{{\"item\":\"tea\"}}' | pyramid stream append {stream}\n  \
-         pyramid stream read {stream}\n"
-    ));
-    if subscribed.is_some() {
-        text.push_str("  pyramid sub status\n");
-    }
-    if !running.replicas.is_empty() {
-        text.push_str("  pyramid replica list\n");
-    }
-    text.push_str("\nPress Ctrl-C to stop.");
-    text
 }
 
 #[cfg(test)]

@@ -318,6 +318,53 @@ fn outbox_creates_its_streams_without_a_database() {
 }
 
 #[test]
+fn banner_and_log_name_each_outbox_without_its_password() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut command = dev_command(directory.path());
+    for database in ["shop", "billing"] {
+        let url = format!("postgresql://app:hunter2@{CLOSED_ADDRESS}/{database}");
+        command.args(["--outbox", "orders", "--outbox-url", &url]);
+    }
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut dev = ChildGuard(command.spawn().unwrap());
+    let banner = OutputLines::new(dev.0.stdout.take().unwrap());
+    let mut rows = std::iter::repeat_with(|| banner.next()).filter(|it| it.contains("Outbox"));
+    let mut unlogged = Vec::new();
+    for database in ["shop", "billing"] {
+        let name = format!("app@{CLOSED_ADDRESS}/{database}");
+        assert_eq!(rows.next().unwrap(), format!("  Outbox  {name} → orders"));
+        unlogged.push(format!(" outbox=\"{name}\""));
+    }
+    let log = OutputLines::new(dev.0.stderr.take().unwrap());
+    while !unlogged.is_empty() {
+        let line = log.next();
+        assert!(!line.contains("hunter2"), "{line}");
+        unlogged.retain(|field| !line.ends_with(field));
+    }
+}
+
+#[test]
+fn variable_is_not_paired_with_one_of_several_databases() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("postgresql://app:hunter2@{CLOSED_ADDRESS}/shop");
+    for (variable, value, flags) in [
+        ("PYRAMID_OUTBOX", "a", "--outbox-dir=x --outbox-dir=y"),
+        ("PYRAMID_OUTBOX_URL", &url, "--outbox=a --outbox-dir=x"),
+    ] {
+        let mut dev = command();
+        dev.current_dir(&directory).env(variable, value);
+        let refused = run(dev.arg("dev").args(flags.split(' ')));
+        assert_eq!(refused.code, Some(2), "{refused:?}");
+        assert!(
+            refused.stderr.contains("describe one database"),
+            "{refused:?}"
+        );
+        assert!(!refused.stderr.contains("hunter2"), "{refused:?}");
+    }
+    assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+}
+
+#[test]
 fn help_does_not_print_the_outbox_url() {
     let url = "postgresql://app:hunter2@db/shop";
     let help = run(command()

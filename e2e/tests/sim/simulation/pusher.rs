@@ -109,7 +109,7 @@ impl SimPusher {
             pod: format!("pod-{}", self.pod),
             local: None,
             kafka: None,
-            outbox: None,
+            outboxes: Vec::new(),
             ops: None,
             readiness: Readiness::Local,
             store_dir: None,

@@ -1,15 +1,15 @@
 //! [`Plan`]: the streams and subscriptions that the flags and manifests of `pyramid dev` ask for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::application::{FixedHeaders, Target};
-use pyramid_pusher::outbox;
 use pyramid_runtime::net::is_loopback;
 
+use super::outboxes::OutboxArgs;
 use crate::commands::sub::ParkingArgs;
 use crate::files::InputFile;
 
@@ -69,7 +69,7 @@ pub(super) struct PlanArgs {
     targets: Vec<(String, Target)>,
 
     #[command(flatten)]
-    pub(super) outbox: outbox::Args,
+    pub(super) outboxes: OutboxArgs,
 
     /// Allow addresses other than loopback for --local-listen, --kafka and targets, as containers
     /// need. Anyone who reaches the port can then append and read, without TLS. The Admin service
@@ -233,12 +233,8 @@ impl Plan {
                 plan.streams.entry(stream.parse()?).or_default();
             }
         }
-        for stream in args
-            .outbox
-            .to_config()?
-            .into_iter()
-            .flat_map(|it| it.streams)
-        {
+        let outboxes = args.outboxes.to_configs()?;
+        for stream in outboxes.into_iter().flat_map(|it| it.streams) {
             plan.streams.entry(stream).or_default();
         }
         Ok(plan)
@@ -261,10 +257,11 @@ impl Plan {
         &self,
         args: &PlanArgs,
     ) -> anyhow::Result<Vec<StreamName>> {
-        let outbox = args.outbox.to_config()?.filter(|_| !args.files.is_empty());
-        let mut streams = outbox.map(|it| it.streams).unwrap_or_default();
-        streams.retain(|stream| self.streams.get(stream).is_none_or(Option::is_none));
-        Ok(streams)
+        let outboxes = args.outboxes.to_configs()?.into_iter();
+        let mut streams: BTreeSet<_> = outboxes.flat_map(|it| it.streams).collect();
+        let is_undeclared = |stream: &_| self.streams.get(stream).is_none_or(Option::is_none);
+        streams.retain(|stream| !args.files.is_empty() && is_undeclared(stream));
+        Ok(streams.into_iter().collect())
     }
 
     /// Fails if a `--target` has no subscription. After a reload, that is only worth a warning.
