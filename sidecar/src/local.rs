@@ -581,6 +581,20 @@ impl Writer for LocalService {
         Err(unsupported_call())
     }
 
+    async fn wait_for_flush(
+        &self,
+        _request: Request<pb::WaitForFlushRequest>,
+    ) -> Result<Response<pb::WaitForFlushResponse>, Status> {
+        Err(unsupported_call())
+    }
+
+    async fn check_applied(
+        &self,
+        _request: Request<pb::CheckAppliedRequest>,
+    ) -> Result<Response<pb::CheckAppliedResponse>, Status> {
+        Err(unsupported_call())
+    }
+
     async fn report_outbox(
         &self,
         _request: Request<pb::ReportOutboxRequest>,

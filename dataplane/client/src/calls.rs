@@ -42,6 +42,37 @@ impl Client {
         .await
     }
 
+    /// Waits for a few seconds until an outbox is asked for a flush. This call is only for Pyramid's
+    /// own programs, like [`Client::check_applied`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time.
+    pub async fn wait_for_flush(
+        &self,
+        request: pb::WaitForFlushRequest,
+    ) -> Result<pb::WaitForFlushResponse, Error> {
+        self.call(request, |mut grpc, request| async move {
+            grpc.wait_for_flush(request).await
+        })
+        .await
+    }
+
+    /// Returns how far a subscription and the outboxes of its streams have come.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses the call or does not respond in time.
+    pub async fn check_applied(
+        &self,
+        request: pb::CheckAppliedRequest,
+    ) -> Result<pb::CheckAppliedResponse, Error> {
+        self.call(request, |mut grpc, request| async move {
+            grpc.check_applied(request).await
+        })
+        .await
+    }
+
     /// Lists streams, ordered by name.
     ///
     /// # Errors

@@ -115,6 +115,13 @@ struct ClientInner {
     _monitor: JoinSet<()>,
 }
 
+/// A client is equal to its clones.
+impl PartialEq for Client {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
+}
+
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (replica, _) = self.shared.replicas.current();

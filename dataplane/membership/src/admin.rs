@@ -149,6 +149,7 @@ methods! {
     Recover: recover(RecoverRequest) -> RecoverResponse;
     SetDrained: set_drained(SetDrainedRequest) -> SetDrainedResponse;
     EndRecoveryWindow: end_recovery_window(EndRecoveryWindowRequest) -> EndRecoveryWindowResponse;
+    CheckApplied: check_applied(CheckAppliedRequest) -> CheckAppliedResponse;
     DiscardEpoch: discard_epoch(DiscardEpochRequest) -> DiscardEpochResponse;
     ConfirmKek: confirm_kek(ConfirmKekRequest) -> ConfirmKekResponse;
     PutStreams: put_streams(PutStreamsRequest) -> PutStreamsResponse;

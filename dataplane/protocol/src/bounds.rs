@@ -28,6 +28,7 @@ macro_rules! count_max {
     (CursorUpdate.others) => { 2 * limits::CURSOR_OTHERS_MAX };
     (EraseRequest.$list:ident) => { 2 * limits::ERASURE_SELECTORS_MAX };
     (ReadRequest.chunk_versions) => { 2 * limits::CHUNK_VERSIONS_MAX };
+    (WaitForFlushRequest.streams) => { 2 * limits::WATCH_STREAMS_MAX };
     (WatchRequest.streams) => { 2 * limits::WATCH_STREAMS_MAX };
     (ChangeMembershipRequest.voters) => { 2 * limits::MEMBERS_MAX };
     (PutStreamsRequest.streams) => { TRUSTED_ENTRIES_MAX };

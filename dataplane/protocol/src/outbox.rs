@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::pb::v1::{OutboxBacklog, Reason};
+use crate::pb::v1::{FlushTicket, OutboxBacklog, Reason};
 
 /// Starts the name of each outbox's cursor, which ends with the identity of the database.
 pub const CURSOR_PREFIX: &str = "outbox-";
@@ -11,8 +11,20 @@ pub const CURSOR_PREFIX: &str = "outbox-";
 /// While a stream has a cursor with this name, no pusher sends to it or changes its rows.
 pub const PAUSE_CURSOR: &str = "outbox-paused";
 
+/// Where the operator mounts the Secret with the database's URL in a pusher's container.
+pub const POD_SECRET_DIRECTORY: &str = "/var/run/pyramid/outbox";
+
 /// The longest time between two reports of a pusher on a stream.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The longest time for which the Writer holds a call of `WaitForFlush`.
+pub const FLUSH_WAIT_TIME: Duration = Duration::from_secs(4);
+
+/// The error of an outbox that cannot use its database.
+pub const DATABASE: &str = "DATABASE";
+
+/// The error of an outbox whose tables or functions are missing, incomplete or outdated.
+pub const NOT_INSTALLED: &str = "NOT_INSTALLED";
 
 /// A row that has waited this long is late. An election or a takeover by another Pod takes less.
 const LATE_ROW_AGE: Duration = Duration::from_secs(10);
@@ -28,6 +40,14 @@ impl OutboxBacklog {
     #[must_use]
     pub fn is_late(&self) -> bool {
         self.unsent_rows > 0 && Duration::from_millis(self.oldest_age_ms) >= LATE_ROW_AGE
+    }
+}
+
+impl FlushTicket {
+    /// Returns whether a flush for this ticket has started after `other` was issued.
+    #[must_use]
+    pub fn covers(self, other: Self) -> bool {
+        self.series == other.series && self.number >= other.number
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod admin;
 mod append;
+mod applied;
 mod attach;
 pub(crate) mod audit;
 mod audited;

@@ -45,7 +45,7 @@ class Status(StatusTest):
         backup = self.db.dump()
         misspelt = self.start_pusher("--pod-name=misspelt", url=f"{self.db.url}x?sslmode=disable")
         self.assertIsNone(self.shows("FAILING", "failing with DATABASE, rows unknown")["unsent_rows"])
-        self.assertRegex(self.pyramid("stream", "info", "orders"), r"\noutbox +failing with DATABASE, rows unknown \(Pod misspelt\)\n +The pusher")
+        self.assertRegex(self.pyramid("stream", "info", "orders"), r"\noutbox +failing with DATABASE, rows unknown \(Pod misspelt\)\n +PostgreSQL is running")
         self.stop(misspelt)
 
         pusher = self.start_pusher()
@@ -127,10 +127,10 @@ class Status(StatusTest):
         self.publish("tea", stream="refunds")
         self.shows("ROWS_WAITING", r"stream refunds has 1 row waiting for \d+[sm]")
 
-    def test_mistyped_annotation_is_shown_on_the_right_stream(self):
+    def test_mistyped_flag_is_shown_on_the_right_stream(self):
         pusher = self.start_pusher(streams="order")
         self.publish("tea")
-        self.assertIn("pyramid.dev/outbox", self.shows("FAILING", r"failing with NOT_LISTED, 1 row waiting for \d+[sm]")["message"])
+        self.assertIn("Add the stream to --outbox", self.shows("FAILING", r"failing with NOT_LISTED, 1 row waiting for \d+[sm]")["message"])
         self.stop(pusher)
         self.shows("FAILING", r"failing with NOT_LISTED, no sender for \d+[sm], 1 row waiting for \d+[sm]")
 

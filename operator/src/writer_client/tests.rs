@@ -98,6 +98,13 @@ impl Admin for FakeAdmin {
         unexpected_call()
     }
 
+    async fn check_applied(
+        &self,
+        _: Request<pb::CheckAppliedRequest>,
+    ) -> Result<Response<pb::CheckAppliedResponse>, Status> {
+        unexpected_call()
+    }
+
     async fn discard_epoch(
         &self,
         _: Request<pb::DiscardEpochRequest>,

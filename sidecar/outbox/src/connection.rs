@@ -7,7 +7,9 @@
 //!
 //! The driver logs statements through the crate `log`, for which Pyramid installs no logger.
 
+mod cause;
 mod certificate;
+mod name;
 mod options;
 mod session;
 mod settings;
@@ -19,6 +21,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use pyramid_protocol::pb::v1::OutboxCause;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::{DbError, Severity, SqlState};
 use tokio_postgres::types::{ToSql, Type};
@@ -47,8 +50,8 @@ pub(crate) enum Error {
     #[error("{0}")]
     Settings(String),
     /// No host of the URL is a usable primary. The text has the reason for each host.
-    #[error("cannot connect to the database: {0}")]
-    Connect(String),
+    #[error("cannot connect to the database: {1}")]
+    Connect(OutboxCause, String),
     /// The server has not responded. The call may still take effect.
     #[error("the database has not responded within {} s", .0.as_secs())]
     Timeout(Duration),
@@ -66,12 +69,23 @@ pub(crate) enum Error {
 }
 
 impl Error {
+    /// Returns the cause that the status shows, which must not have the server's text.
+    pub(crate) fn cause(&self) -> OutboxCause {
+        match self {
+            Self::Settings(_) => OutboxCause::InvalidSettings,
+            Self::Connect(cause, _) => *cause,
+            Self::Timeout(_) | Self::Lost(_) => OutboxCause::Unreachable,
+            Self::NotReplicated => OutboxCause::Unspecified,
+            Self::Statement(error) => cause::of_code(error.code()),
+        }
+    }
+
     /// Returns the server's error if it has refused a statement.
     pub(crate) fn as_db_error(&self) -> Option<&DbError> {
         match self {
             Self::Statement(error) => Some(error),
             Self::Settings(_)
-            | Self::Connect(_)
+            | Self::Connect(..)
             | Self::Timeout(_)
             | Self::Lost(_)
             | Self::NotReplicated => None,
@@ -249,7 +263,7 @@ impl Connection {
             }
         }
         let session = Session::open(Arc::new(settings)).await;
-        self.install(session.map_err(|it| Error::Connect(it.to_string()))?);
+        self.install(session.map_err(|it| Error::Connect(it.cause(), it.to_string()))?);
         Ok(())
     }
 

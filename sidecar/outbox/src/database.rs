@@ -39,12 +39,18 @@ use crate::batch::{PendingBatch, Row, SentBatch};
 use crate::budget::{Cost, TimeBudget, Work};
 use crate::connection::{Connection, RENEWAL_INTERVAL};
 use crate::duty::Role;
+use crate::flush::Progress;
 use crate::problem::Problem;
 use crate::round::Successor;
 
 /// For this long after a batch, the senders wait for rows inside the database. Then they follow polls,
 /// which cost the database less, and leave a pooler's connection free.
 const ACTIVE_TIME: Duration = Duration::from_secs(60);
+
+/// A flush needs the connection, which a call keeps while it waits for rows. After a flush, others tend to
+/// follow, so for `FLUSHING_TIME`, a call waits only for `FLUSHING_WAIT_MAX`.
+const FLUSHING_TIME: Duration = Duration::from_secs(30);
+const FLUSHING_WAIT_MAX: Duration = Duration::from_millis(15);
 
 /// Returns a row while a session waits to drop this database, or to use it as a template.
 const FIND_DROP: &str = "\
@@ -58,6 +64,7 @@ pub(crate) struct Database {
     batch_requests: Queue<NextBatch>,
     expiry_requests: Queue<Expire>,
     last_batch_at: parking_lot::Mutex<Option<Instant>>,
+    last_flush_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 /// One stream's chain of batches, and the stream to which the batches are sent.
@@ -97,6 +104,7 @@ impl Database {
             batch_requests: Queue::default(),
             expiry_requests: Queue::default(),
             last_batch_at: None.into(),
+            last_flush_at: None.into(),
         }
     }
 
@@ -112,6 +120,11 @@ impl Database {
     /// Returns whether any stream has had a batch lately.
     pub(crate) fn is_active(&self) -> bool {
         self.quiet_time() < ACTIVE_TIME
+    }
+
+    /// Keeps the waits for rows short for a while.
+    pub(crate) fn expect_flushes(&self) {
+        *self.last_flush_at.lock() = Some(Instant::now());
     }
 
     fn quiet_time(&self) -> Duration {
@@ -165,6 +178,28 @@ impl Database {
         Ok(Poll {
             database_id: optional(first, "database_id")?,
             streams: streams.collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Returns how far a stream with this cursor is sent. `goal` is the name of a batch.
+    pub(crate) async fn progress(
+        &self,
+        stream: &str,
+        cursor: &str,
+        goal: Option<&str>,
+    ) -> Result<Progress, Problem> {
+        let arguments = [literal(stream), literal(cursor), nullable(goal)].join(", ");
+        let reply = self.call("progress", &arguments).await?;
+        self.charge("progress", reply.cost, Work::default());
+        let row = reply.first()?;
+        let first_id = optional(row, "first_waiting_id")?;
+        let waiting_ids = first_id.zip(optional(row, "last_waiting_id")?);
+        Ok(Progress {
+            database_id: optional(row, "database_id")?,
+            waiting_ids: waiting_ids.map(|(first, last)| first..=last),
+            last_batch: optional(row, "last_batch")?.zip(optional(row, "last_number")?),
+            cursor_number: optional(row, "cursor_number")?,
+            goal_number: optional(row, "goal_number")?,
         })
     }
 
@@ -354,7 +389,10 @@ impl Database {
         loop {
             queue.wait_for_requests().await;
             let mut session = self.session.lock().await;
-            let group = queue.take(may_wait(), self.quiet_time());
+            let mut group = queue.take(may_wait(), self.quiet_time());
+            if (self.last_flush_at.lock()).is_some_and(|it| it.elapsed() < FLUSHING_TIME) {
+                group.wait = group.wait.min(FLUSHING_WAIT_MAX);
+            }
             match self.call_group(&mut session, &group).await {
                 // The server has refused the call. One stream may be the cause, and must not stop the others.
                 Err(_) if group.requests.len() > 1 && session.connection.is_open() => {

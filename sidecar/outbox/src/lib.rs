@@ -6,10 +6,10 @@
 //! state in the pusher, so each pusher can die at any moment. To spare the database, one pusher
 //! polls often, and the other pushers stand by. See `docs/decisions/0051-the-outbox.md`.
 //!
-//! `duty`, `round`, `cursors`, `expiry`, `budget` and `stop` make decisions without I/O, and
+//! `duty`, `round`, `cursors`, `expiry`, `flush`, `budget` and `stop` make decisions without I/O, and
 //! `sender` carries the decisions out for one stream. `poller` passes the state of the database to
-//! all senders, and `reporter` sends the outbox's status to the Writer. `database` calls the
-//! functions that the crate `pyramid-sql` installs.
+//! all senders, `reporter` sends the outbox's status to the Writer, and `flusher` confirms on request
+//! that rows are sent. `database` calls the functions that the crate `pyramid-sql` installs.
 
 #![warn(missing_docs)]
 
@@ -20,6 +20,8 @@ mod cursors;
 mod database;
 mod duty;
 mod expiry;
+mod flush;
+mod flusher;
 mod poller;
 mod problem;
 mod reporter;
@@ -74,7 +76,8 @@ pub struct Config {
     pub streams: Vec<StreamName>,
     /// The database.
     pub source: Source,
-    /// Whether the pusher disconnects when a session drops or copies the database, as tests do.
+    /// Whether the pusher disconnects when a session drops or copies the database, as tests do. Only
+    /// `pyramid dev` sets this.
     pub lets_database_be_dropped: bool,
 }
 
@@ -111,15 +114,18 @@ pub fn run(
         let senders: FuturesUnordered<_> = config
             .streams
             .iter()
-            .zip(links)
+            .zip(links.clone())
             .map(|(stream, link)| Sender::new(&shared, stream.clone(), link).run().boxed())
             .collect();
-        let reporter = Reporter::new(&shared, &config.streams);
+        let reporter = Reporter::new(&shared, &config);
         let work = join5(
             poller.run().boxed(),
             senders.collect::<()>(),
             reporter.report_own_streams().boxed(),
-            reporter.watch_other_streams().boxed(),
+            join(
+                reporter.watch_other_streams().boxed(),
+                flusher::run(&shared, &config.streams, links).boxed(),
+            ),
             shared.database.run(&shared.stop).boxed(),
         );
         tokio::select! {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
@@ -91,17 +91,32 @@ struct SenderState {
     cursor: Option<String>,
     is_waiting: bool,
     wants_claim: bool,
+    wants_poll: bool,
 }
 
 /// A sender's side of the poller.
+#[derive(Clone)]
 pub(crate) struct PollerLink {
     /// Every poll of the stream counts as a change.
     pub(crate) table: watch::Receiver<LastPoll>,
     state: Arc<Mutex<SenderState>>,
     wake: Arc<Notify>,
+    hurried: Arc<Notify>,
 }
 
 impl PollerLink {
+    /// Asks for a poll of all streams now, and ends the delay of the poller or the sender after a failure.
+    pub(crate) fn hurry(&self) {
+        self.state.lock().wants_poll = true;
+        self.wake.notify_one();
+        self.hurried.notify_one();
+    }
+
+    /// Returns what [`Self::hurry`] notifies.
+    pub(crate) fn hurried(&self) -> Arc<Notify> {
+        Arc::clone(&self.hurried)
+    }
+
     pub(crate) fn set_activity(&self, activity: Activity) {
         let mut state = self.state.lock();
         if state.activity != activity {
@@ -261,12 +276,14 @@ impl<'a> Poller<'a> {
                 // A new pusher claims its streams, because in a rollout the newest Pod stays the
                 // longest.
                 wants_claim: true,
+                wants_poll: false,
             }));
             let (table, receiver) = watch::channel(LastPoll::Unknown);
             let link = PollerLink {
                 table: receiver,
                 state: Arc::clone(&state),
                 wake: Arc::clone(&wake),
+                hurried: Arc::default(),
             };
             let stream = Stream {
                 name,
@@ -309,7 +326,8 @@ impl<'a> Poller<'a> {
         while !stop.is_cancelled() {
             if let Err(problem) = self.poll().await {
                 self.report_failure(problem);
-                stop.run_until_cancelled(sleep(RETRY_DELAY)).await;
+                let delay = timeout(RETRY_DELAY, self.wait_until_hurried());
+                stop.run_until_cancelled(delay).await;
             }
             stop.run_until_cancelled(self.wait()).await;
         }
@@ -368,6 +386,16 @@ impl<'a> Poller<'a> {
         !wanted.is_empty()
     }
 
+    fn wants_poll(&self) -> bool {
+        self.streams.iter().any(|it| it.state.lock().wants_poll)
+    }
+
+    async fn wait_until_hurried(&self) {
+        while !self.wants_poll() {
+            self.wake.notified().await;
+        }
+    }
+
     fn backlog_interval(&self) -> Duration {
         match self.polling_role() {
             Role::Sender => SENDER_BACKLOG_INTERVAL,
@@ -382,7 +410,7 @@ impl<'a> Poller<'a> {
 
     /// Waits until a poll is due, and the budget allows it.
     async fn wait(&mut self) {
-        while !self.wants_claim() {
+        while !self.wants_claim() && !self.wants_poll() {
             let streams = self.streams.iter().filter_map(Stream::due_at);
             let due_at = streams.fold(self.backlog_due_at(), Instant::min);
             tokio::select! {
@@ -411,6 +439,9 @@ impl<'a> Poller<'a> {
 
     async fn poll(&mut self) -> Result<(), Problem> {
         let mut with_backlog = self.backlog_due_at() <= Instant::now();
+        for stream in &self.streams {
+            with_backlog |= std::mem::take(&mut stream.state.lock().wants_poll);
+        }
         // Claim only after a successful poll, so that an older revision of the SQL gets no write.
         if self.backlog_polled_at.is_some() {
             with_backlog |= self.claim(with_backlog).await?;

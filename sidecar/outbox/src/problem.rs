@@ -3,16 +3,13 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use pyramid_protocol::outbox::is_transient;
-use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_protocol::outbox::{DATABASE, is_transient};
+use pyramid_protocol::pb::v1::{OutboxCause, Reason, Refusal};
 use pyramid_telemetry::{commands, log_commands};
 use tokio::time::Instant;
 use tracing::Level;
 
 const GUIDE: &str = "docs/guides/outbox.md#if-the-outbox-stops";
-
-/// The reason of an outbox whose tables or functions are missing or incomplete.
-pub(crate) const NOT_INSTALLED: &str = "NOT_INSTALLED";
 
 /// The time after which a lasting problem is logged again.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -22,6 +19,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Problem {
     /// A stable name, such as `ROW_INVALID` or the reason of a Writer's refusal.
     pub reason: &'static str,
+    /// The cause of the reason `DATABASE`, if it is known.
+    pub cause: OutboxCause,
     /// What has happened and what to do. It contains no credentials.
     pub message: String,
     /// The statements or shell commands that the message calls "command 1", "command 2" and so on.
@@ -32,8 +31,16 @@ impl Problem {
     pub(crate) fn new(reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             reason,
+            cause: OutboxCause::Unspecified,
             message: message.into(),
             commands: Vec::new(),
+        }
+    }
+
+    pub(crate) fn of_database(cause: OutboxCause, message: impl Into<String>) -> Self {
+        Self {
+            cause,
+            ..Self::new(DATABASE, message)
         }
     }
 

@@ -1,39 +1,36 @@
 //! [`Reporter`]: sends the [`Status`](crate::Status) of each stream to the stream's Writer, which
 //! shows the status to users. A failed report is not retried, because the next report replaces it.
 
+use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
-use pyramid_protocol::StreamName;
-use pyramid_protocol::outbox::{REPORT_INTERVAL, cursor_name};
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::outbox::{POD_SECRET_DIRECTORY, REPORT_INTERVAL, cursor_name};
+use pyramid_protocol::pb::v1::{self as pb, OutboxHost};
 use pyramid_runtime::millis;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cursors;
+use crate::connection::Source;
 use crate::shared::Shared;
+use crate::{Config, cursors};
 
 /// A change is reported within this time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Reporter<'a> {
     shared: &'a Shared,
-    streams: &'a [StreamName],
+    config: &'a Config,
 }
 
 impl<'a> Reporter<'a> {
-    pub(crate) fn new(shared: &'a Shared, streams: &'a [StreamName]) -> Self {
-        Self { shared, streams }
+    pub(crate) fn new(shared: &'a Shared, config: &'a Config) -> Self {
+        Self { shared, config }
     }
 
     /// Reports on the streams that this pusher sends. Never returns.
     pub(crate) async fn report_own_streams(&self) {
-        join_all(
-            self.streams
-                .iter()
-                .map(|it| self.report_periodically(it.as_str())),
-        )
-        .await;
+        let streams = self.config.streams.iter();
+        join_all(streams.map(|it| self.report_periodically(it.as_str()))).await;
     }
 
     async fn report_periodically(&self, stream: &str) {
@@ -49,7 +46,10 @@ impl<'a> Reporter<'a> {
                     self.send(report).await;
                 }
             }
-            sleep(CHECK_INTERVAL).await;
+            let request = self.shared.status.wait_for_report_request(stream);
+            if timeout(CHECK_INTERVAL, request).await.is_ok() {
+                last = None;
+            }
         }
     }
 
@@ -84,10 +84,7 @@ impl<'a> Reporter<'a> {
     /// Sends the last report on each stream.
     pub(crate) async fn report_stop(&self) {
         let status = &self.shared.status;
-        let own = self
-            .streams
-            .iter()
-            .filter_map(|it| status.report(it.as_str()));
+        let own = (self.config.streams.iter()).filter_map(|it| status.report(it.as_str()));
         let reports = own
             .chain(status.unlisted_reports())
             .map(|report| pb::ReportOutboxRequest {
@@ -101,11 +98,20 @@ impl<'a> Reporter<'a> {
         let Ok(route) = self.shared.host.route(&report.stream) else {
             return;
         };
+        let host = host_of(self.config);
+        let source = &self.config.source;
         let call = route.client.report_outbox(pb::ReportOutboxRequest {
             stream: route.stream.clone(),
             pod: self.shared.host.pod().to_owned(),
             instance: self.shared.instance,
             uptime_ms: millis(self.shared.started_at.elapsed()),
+            host: host.into(),
+            has_url_file: matches!(source, Source::Directory(_)),
+            // Elsewhere, the readers of the stream must not learn the database's address.
+            database_name: match host {
+                OutboxHost::Dev => source.name(),
+                OutboxHost::Pod | OutboxHost::Standalone | OutboxHost::Unspecified => String::new(),
+            },
             ..report
         });
         // Give up when the next report is due. The Writer would take a delayed report for a current
@@ -119,6 +125,15 @@ impl<'a> Reporter<'a> {
         let route = self.shared.host.route(&stream).ok()?;
         let listed = timeout(REPORT_INTERVAL, route.client.list_cursors(&route.stream)).await;
         Some((stream, cursors::value_of(&listed.ok()?.ok()?, name)))
+    }
+}
+
+/// Returns how users configure this outbox.
+fn host_of(config: &Config) -> OutboxHost {
+    match &config.source {
+        _ if config.lets_database_be_dropped => OutboxHost::Dev,
+        Source::Directory(it) if it == Path::new(POD_SECRET_DIRECTORY) => OutboxHost::Pod,
+        Source::Directory(_) | Source::Url(_) => OutboxHost::Standalone,
     }
 }
 

@@ -128,7 +128,9 @@ impl<'a> Sender<'a> {
     pub(crate) async fn run(mut self) {
         let shared = self.shared;
         let mut backoff = RETRY_BACKOFF;
+        let hurried = self.poller.hurried();
         loop {
+            let started_at = Instant::now();
             let is_stopping = shared.stop.is_cancelled();
             let route = shared.host.route(self.stream.as_str());
             let has_route = route.is_ok();
@@ -137,6 +139,11 @@ impl<'a> Sender<'a> {
                 Err(refusal) => Err(refusal.into()),
             };
             self.report(&result, has_route);
+            let failure = result.as_ref().err().map(|it| (it.clone(), started_at));
+            let may_hurry = failure.is_some();
+            shared
+                .status
+                .set_turn_failure(self.stream.as_str(), failure);
             self.target.close_idle_session();
             if result.is_ok() {
                 backoff.reset();
@@ -166,6 +173,7 @@ impl<'a> Sender<'a> {
                 biased;
                 () = shared.stop.cancelled(), if !is_stopping => {}
                 Ok(()) = self.poller.table.changed(), if ends_at_poll => {}
+                () = hurried.notified(), if may_hurry => sleep(budget_delay).await,
                 () = sleep(delay) => {}
             }
         }

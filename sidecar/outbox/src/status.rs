@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pyramid_protocol::outbox::NOT_LISTED;
+use pyramid_protocol::outbox::{NOT_INSTALLED, NOT_LISTED};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_runtime::millis;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::problem::{NOT_INSTALLED, Problem};
+use crate::problem::Problem;
 
 /// From this age on, a poll no longer proves that no row is late. A poll gets this old only if the
 /// pusher is throttled, or if the database is slow to respond.
@@ -28,7 +29,7 @@ struct StatusInner {
     database_backlog: Option<DatabaseBacklog>,
     poll_error: Option<(Problem, Instant)>,
     /// The last known identity of the database, which stays during an outage.
-    database_id: String,
+    database_id: watch::Sender<String>,
     /// The cursors of the [streams without a sender](Status::streams_without_sender), as far as
     /// they are known.
     other_cursors: BTreeMap<String, String>,
@@ -60,7 +61,12 @@ struct SenderStatus {
     is_paused: Option<bool>,
     /// The error, and when it last occurred.
     error: Option<(Problem, Instant)>,
+    /// The error of the last turn, and the start of that turn. Unlike a warning, it stops the stream.
+    turn_failure: Option<(Problem, Instant)>,
     advanced_at: Option<Instant>,
+    /// The result of the last flush, and the identity of its database.
+    flush: Option<(pb::FlushResult, String)>,
+    report_request: Arc<Notify>,
 }
 
 /// What a poll has counted in the whole database.
@@ -172,6 +178,10 @@ impl StatusInner {
         of_poll.or(sender.error.as_ref())
     }
 
+    fn is_starting(&self, sender: &SenderStatus) -> bool {
+        !sender.has_started || (self.database_backlog.is_none() && self.poll_error.is_none())
+    }
+
     /// Returns the streams of this outbox that this pusher does not send.
     fn other_streams(&self) -> impl Iterator<Item = (&String, &StreamBacklog)> {
         let streams = self.database_backlog.iter().flat_map(|it| &it.streams);
@@ -224,23 +234,30 @@ impl Status {
         own.chain(others).collect()
     }
 
-    /// Returns the report on a stream of this pusher, or `None` while the pusher is starting.
+    /// Returns the report on a stream of this pusher.
     pub(crate) fn report(&self, stream: &str) -> Option<pb::ReportOutboxRequest> {
         let reports = self.0.lock();
         let sender = reports.senders.get(stream)?;
-        let error = reports.error(sender).map(|(it, _)| it.reason);
-        let has_polled = reports.database_backlog.is_some() || reports.poll_error.is_some();
-        if !sender.has_started || !has_polled {
-            return None;
+        if reports.is_starting(sender) {
+            return Some(pb::ReportOutboxRequest {
+                stream: stream.to_owned(),
+                is_starting: true,
+                ..pb::ReportOutboxRequest::default()
+            });
         }
+        let error = reports.error(sender).map(|(it, _)| it);
+        let database_id = reports.database_id.borrow().clone();
+        let flush = sender.flush.as_ref().filter(|(_, id)| *id == database_id);
         let unserved = reports.unserved().find(|(name, _)| *name != stream);
         let database_backlog = reports.database_backlog.as_ref();
         Some(pb::ReportOutboxRequest {
             stream: stream.to_owned(),
-            database_id: reports.database_id.clone(),
+            flush: flush.map(|(result, _)| result.clone()),
+            database_id,
             is_sender: reports.stream_backlog(stream).map(|it| it.sender)
                 == Some(NamedSender::This),
-            error: error.unwrap_or_default().to_owned(),
+            error: error.map(|it| it.reason.to_owned()).unwrap_or_default(),
+            cause: error.map(|it| it.cause).unwrap_or_default().into(),
             backlog: reports.backlog(stream).map(Backlog::to_report),
             unserved_stream: unserved.map(|(name, _)| name.clone()).unwrap_or_default(),
             unserved_backlog: unserved.map(|(_, backlog)| backlog),
@@ -256,7 +273,7 @@ impl Status {
         let report = |(stream, counted): (&String, &StreamBacklog)| {
             Some(pb::ReportOutboxRequest {
                 stream: stream.clone(),
-                database_id: reports.database_id.clone(),
+                database_id: reports.database_id.borrow().clone(),
                 error: NOT_LISTED.to_owned(),
                 backlog: Some(counted.unserved(reports.is_stopping)?),
                 ..pb::ReportOutboxRequest::default()
@@ -279,7 +296,8 @@ impl Status {
         let streams = reports.other_streams();
         let without_sender = streams.filter(|(_, it)| it.sender == NamedSender::None);
         let names = without_sender.map(|(stream, _)| stream.clone()).collect();
-        (reports.database_id.clone(), names)
+        let database_id = reports.database_id.borrow().clone();
+        (database_id, names)
     }
 
     pub(crate) fn other_cursors(&self) -> BTreeMap<String, String> {
@@ -300,7 +318,7 @@ impl Status {
             is_paused: sender.is_paused == Some(true),
             error: reports.error(sender).cloned(),
             advanced_at: sender.advanced_at,
-            has_connected: !reports.database_id.is_empty(),
+            has_connected: !reports.database_id.borrow().is_empty(),
         };
         reports.senders.iter().map(progress).collect()
     }
@@ -339,6 +357,69 @@ impl Status {
         }
     }
 
+    pub(crate) fn set_turn_failure(&self, stream: &str, failure: Option<(Problem, Instant)>) {
+        if let Some(sender) = self.0.lock().senders.get_mut(stream) {
+            sender.turn_failure = failure;
+        }
+    }
+
+    /// Returns a channel with the last known identity of the database, which is empty if there is none.
+    pub(crate) fn identity(&self) -> watch::Receiver<String> {
+        self.0.lock().database_id.subscribe()
+    }
+
+    /// Returns whether a stream can be sent, as far as this pusher knows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the last poll or turn has failed at or after `since`.
+    pub(crate) fn readiness(&self, stream: &str, since: Instant) -> Result<bool, Problem> {
+        let reports = self.0.lock();
+        let sender = reports.senders.get(stream);
+        let Some(sender) =
+            sender.filter(|it| !reports.is_starting(it) && it.is_paused != Some(true))
+        else {
+            return Ok(false);
+        };
+        match reports.poll_error.as_ref().or(sender.turn_failure.as_ref()) {
+            Some((problem, at)) if *at >= since => Err(problem.clone()),
+            failure => Ok(failure.is_none()),
+        }
+    }
+
+    /// Records the result of a flush, which is reported at once.
+    pub(crate) fn set_flush_result(
+        &self,
+        stream: &str,
+        database_id: &str,
+        ticket: pb::FlushTicket,
+        result: Result<(), Problem>,
+    ) {
+        let problem = result.err();
+        let result = pb::FlushResult {
+            ticket: Some(ticket),
+            error: problem.as_ref().map_or("", |it| it.reason).to_owned(),
+            cause: problem.map(|it| it.cause).unwrap_or_default().into(),
+        };
+        if let Some(sender) = self.0.lock().senders.get_mut(stream) {
+            sender.flush = Some((result, database_id.to_owned()));
+            sender.report_request.notify_one();
+        }
+    }
+
+    /// Has the report on a stream sent now, even if it has not changed.
+    pub(crate) fn request_report(&self, stream: &str) {
+        if let Some(sender) = self.0.lock().senders.get(stream) {
+            sender.report_request.notify_one();
+        }
+    }
+
+    /// Waits for [`Self::request_report`], or for the result of a flush. This method is cancel safe.
+    pub(crate) async fn wait_for_report_request(&self, stream: &str) {
+        let request = (self.0.lock().senders.get(stream)).map(|it| Arc::clone(&it.report_request));
+        request.unwrap_or_default().notified().await;
+    }
+
     pub(crate) fn record_advance(&self, stream: &str) {
         if let Some(sender) = self.0.lock().senders.get_mut(stream) {
             sender.advanced_at = Some(Instant::now());
@@ -348,7 +429,10 @@ impl Status {
     pub(crate) fn set_poll_result(&self, result: Result<DatabaseBacklog, Problem>) {
         let mut reports = self.0.lock();
         if let Ok(database_backlog) = &result {
-            reports.database_id = database_backlog.database_id.clone().unwrap_or_default();
+            let found = database_backlog.database_id.clone().unwrap_or_default();
+            if *reports.database_id.borrow() != found {
+                reports.database_id.send_replace(found);
+            }
         }
         reports.poll_error = result.as_ref().err().map(|it| (it.clone(), Instant::now()));
         reports.database_backlog = result.ok();
@@ -468,10 +552,37 @@ mod tests {
         assert_eq!(status.streams(), [stream("orders", None, Some(true), None)]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn only_a_new_failure_fails_a_flush() {
+        let status = sending_orders();
+        let before = Instant::now();
+        assert_eq!(status.readiness("orders", before), Ok(false));
+        let problem = Problem::new(NOT_INSTALLED, "no tables");
+        status.set_poll_result(Err(problem.clone()));
+        assert_eq!(status.readiness("orders", before), Err(problem));
+        let after = before + Duration::from_millis(1);
+        assert_eq!(status.readiness("orders", after), Ok(false));
+        status.set_poll_result(Ok(database_backlog(&[])));
+        assert_eq!(status.readiness("orders", before), Ok(true));
+    }
+
+    #[test]
+    fn flush_is_reported_only_for_its_own_database() {
+        let status = sending_orders();
+        status.set_poll_result(Ok(database_backlog(&[])));
+        for (database_id, is_reported) in [("id", true), ("other", false)] {
+            status.set_flush_result("orders", database_id, pb::FlushTicket::default(), Ok(()));
+            assert_eq!(
+                status.report("orders").unwrap().flush.is_some(),
+                is_reported
+            );
+        }
+    }
+
     #[test]
     fn late_rows_without_a_sender_are_reported_twice() {
         let status = sending_orders();
-        assert_eq!(status.report("orders"), None);
+        assert!(status.report("orders").unwrap().is_starting);
         let young = LATE - Duration::from_millis(1);
         status.set_poll_result(Ok(database_backlog(&[
             ("a-sent", backlog(1, LATE), NamedSender::Other),

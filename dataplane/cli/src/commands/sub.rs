@@ -1,7 +1,7 @@
 //! `pyramid sub`: shows subscriptions and their lag, and gets an application past a bad record.
 //!
-//! The commands are in [`status`], [`halted`], [`skip`], [`replay`] and [`manage`]. They work on the
-//! [`model`] through a [`client`], which uses either the Admin service of a [`writer`] or the
+//! The commands are in [`status`], [`wait`], [`halted`], [`skip`], [`replay`] and [`manage`]. They work
+//! on the [`model`] through a [`client`], which uses either the Admin service of a [`writer`] or the
 //! Subscription objects of a cluster.
 
 mod client;
@@ -11,11 +11,13 @@ mod model;
 mod moves;
 #[cfg(feature = "kubernetes")]
 mod objects;
+mod outboxes;
 mod problems;
 mod record;
 mod replay;
 mod skip;
 mod status;
+mod wait;
 pub(crate) mod writer;
 
 use clap::Subcommand;
@@ -51,6 +53,8 @@ enum Command {
     List(status::ListArgs),
     /// Show the streams, errors and skips of subscriptions.
     Status(status::StatusArgs),
+    /// Wait until the application has applied everything that is committed now.
+    Wait(wait::WaitArgs),
     /// List halted subscriptions with what they have applied too much, and move them.
     Halted(halted::HaltedArgs),
     /// Push rejected records again, and end all backoffs.
@@ -81,6 +85,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     match command {
         Command::List(args) => status::list(args, backend, output).await,
         Command::Status(args) => status::status(args, backend, output).await,
+        Command::Wait(args) => Box::pin(wait::run(args, backend, output)).await,
         Command::Halted(args) => Box::pin(halted::run(args, backend, output)).await,
         Command::Retry(args) => manage::retry(args, backend, output).await,
         Command::Skip(args) => Box::pin(skip::skip(args, backend, output)).await,

@@ -26,3 +26,4 @@ mod subscriptions;
 mod terminal;
 mod tls;
 mod verify;
+mod wait;

@@ -340,6 +340,20 @@ impl Writer for FakeWriterService {
         Err(refusal(Reason::Unimplemented).into())
     }
 
+    async fn wait_for_flush(
+        &self,
+        _request: Request<pb::WaitForFlushRequest>,
+    ) -> Result<Response<pb::WaitForFlushResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
+    async fn check_applied(
+        &self,
+        _request: Request<pb::CheckAppliedRequest>,
+    ) -> Result<Response<pb::CheckAppliedResponse>, Status> {
+        Err(refusal(Reason::Unimplemented).into())
+    }
+
     async fn report_outbox(
         &self,
         _request: Request<pb::ReportOutboxRequest>,

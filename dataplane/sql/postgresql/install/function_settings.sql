@@ -18,7 +18,7 @@ BEGIN
             ('outbox_set_target|SENDING',
                 'SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET lock_timeout = 500 SET row_security = off')
         ) AS listed (names, settings)
-        ON proname ~ ('^pyramid_(' || replace(names, 'SENDING', 'outbox_(poll|claim|next_batch|next_batches|records|store_batches|discard|expire|scan)') || ')$')
+        ON proname ~ ('^pyramid_(' || replace(names, 'SENDING', 'outbox_(poll|progress|claim|next_batch|next_batches|records|store_batches|discard|expire|scan)') || ')$')
         WHERE pronamespace = '@schema@'::regnamespace AND proname ~ '@names@' GROUP BY oid
     LOOP
         EXECUTE 'ALTER ROUTINE ' || function.signature || ' ' || function.settings;

@@ -193,3 +193,28 @@ BEGIN
         END IF;
     END LOOP;
 END $$;
+
+-- Returns how far a stream is sent, all in one snapshot, and changes nothing: the range of the ids of its
+-- waiting rows, its last batch, and the numbers of that batch, of the cursor's batch and of the batch
+-- `goal_name`. A number is NULL if the chain lacks the batch.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_progress(
+    stream_name text, cursor_value text, goal_name text, OUT database_id uuid, OUT first_waiting_id bigint, OUT last_waiting_id bigint,
+    OUT last_batch text, OUT last_number bigint, OUT cursor_number bigint, OUT goal_number bigint
+) STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    bound bigint;
+BEGIN
+    database_id := (@schema@.pyramid_outbox_check()).database_id;
+    SELECT name, number, CASE WHEN (SELECT last_value FROM @schema@.pyramid_outbox_id_seq) >= greatest(last_id, settling_id) THEN id_bound END
+    INTO last_batch, last_number, bound FROM @schema@.pyramid_outbox_last_batch(stream_name);
+    bound := coalesce(bound, 0);
+    SELECT min(id) INTO first_waiting_id FROM @schema@.pyramid_outbox_waiting(stream_name, bound, 1);
+    IF first_waiting_id IS NOT NULL THEN
+        last_waiting_id := greatest(
+            (SELECT max(id) FROM @schema@.pyramid_outbox_queue WHERE stream = stream_name AND id >= bound),
+            (SELECT max(id) FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked)
+        );
+    END IF;
+    cursor_number := @schema@.pyramid_outbox_number(stream_name, cursor_value);
+    goal_number := @schema@.pyramid_outbox_number(stream_name, goal_name);
+END $$;

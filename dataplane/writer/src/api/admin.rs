@@ -29,7 +29,7 @@ use crate::api::audited::{stream_event, subscription_event};
 use crate::api::streams::{
     ID_ATTEMPTS_MAX, page_len, remove_producers, stream_info, unexpected_outcome,
 };
-use crate::api::{cursors, positions};
+use crate::api::{applied, cursors, positions};
 use crate::log::appender::TransferError;
 use crate::log::handover;
 use crate::member::refusals::{bad_request, control_refusal, stream_recreated};
@@ -521,6 +521,15 @@ impl Admin for AdminService {
         member.ensure_leader().await?;
         let snapshot = member.lag_snapshot().ok_or_else(|| member.not_leader())?;
         Ok(Response::new(snapshot.page(request.get_ref()).await))
+    }
+
+    async fn check_applied(
+        &self,
+        request: Request<pb::CheckAppliedRequest>,
+    ) -> Result<Response<pb::CheckAppliedResponse>, Status> {
+        let member = self.member()?;
+        let response = applied::check(&member, &Caller::Local, request.get_ref()).await?;
+        Ok(Response::new(response))
     }
 
     async fn adopt(

@@ -154,11 +154,15 @@ audited! {
         |it, event| Query(event.stream(&it.stream));
     CheckErasure: check_erasure(pb::CheckErasureRequest) -> pb::CheckErasureResponse =
         |it, event| Query(event.stream(&it.stream));
+    CheckApplied: check_applied(pb::CheckAppliedRequest) -> pb::CheckAppliedResponse =
+        |it, event| Query(event.subscription(&it.subscription));
     ListErasures: list_erasures(pb::ListErasuresRequest) -> pb::ListErasuresResponse =
         |it, event| Query(event.stream(&it.stream));
 
     ListStreams: list_streams(pb::ListStreamsRequest) -> pb::ListStreamsResponse = |_, _| Unaudited;
     ReportOutbox: report_outbox(pb::ReportOutboxRequest) -> pb::ReportOutboxResponse =
+        |_, _| Unaudited;
+    WaitForFlush: wait_for_flush(pb::WaitForFlushRequest) -> pb::WaitForFlushResponse =
         |_, _| Unaudited;
     CheckLeader: check_leader(pb::CheckLeaderRequest) -> pb::CheckLeaderResponse = |_, _| Unaudited;
     GetMembers: get_members(pb::GetMembersRequest) -> pb::GetMembersResponse = |_, _| Unaudited;
@@ -219,6 +223,8 @@ audited! {
     GetStreamConfig: get_stream_config(pb::GetStreamConfigRequest) -> pb::GetStreamConfigResponse =
         |_, _| Unaudited;
     GetSubscription: get_subscription(pb::GetSubscriptionRequest) -> pb::GetSubscriptionResponse =
+        |_, _| Unaudited;
+    CheckApplied: check_applied(pb::CheckAppliedRequest) -> pb::CheckAppliedResponse =
         |_, _| Unaudited;
     ListConfig: list_config(pb::ListConfigRequest) -> pb::ListConfigResponse = |_, _| Unaudited;
     ListCursors: list_cursors(pb::ListCursorsRequest) -> pb::ListCursorsResponse = |_, _| Unaudited;

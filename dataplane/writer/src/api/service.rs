@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::api::append::Session;
 use crate::api::audit::ConnectionAudit;
 use crate::api::limits::{MessageStream, respond, until_interrupted};
-use crate::api::{attach, cursors, erase, positions, precheck, read, streams};
+use crate::api::{applied, attach, cursors, erase, positions, precheck, read, streams};
 use crate::member::{Member, MemberPhase};
 use crate::memory::MemoryAccount;
 use crate::metrics::Call;
@@ -171,6 +171,27 @@ impl Writer for WriterService {
         let account = MemoryAccount::of(&request)?;
         Ok(Response::new(
             streams::report_outbox(&member, &caller, &account, request.into_inner()).await?,
+        ))
+    }
+
+    async fn wait_for_flush(
+        &self,
+        request: Request<pb::WaitForFlushRequest>,
+    ) -> Result<Response<pb::WaitForFlushResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        let account = MemoryAccount::of(&request)?;
+        Ok(Response::new(
+            applied::wait_for_flush(&member, &caller, &account, request.into_inner()).await?,
+        ))
+    }
+
+    async fn check_applied(
+        &self,
+        request: Request<pb::CheckAppliedRequest>,
+    ) -> Result<Response<pb::CheckAppliedResponse>, Status> {
+        let (member, caller) = self.authenticate(&request)?;
+        Ok(Response::new(
+            applied::check(&member, &caller, request.get_ref()).await?,
         ))
     }
 

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::outbox::{COUNTED_ROWS_MAX, NOT_LISTED, PAUSE_CURSOR, is_transient};
-use pyramid_protocol::pb::v1::{self as pb, OutboxState};
+use pyramid_protocol::outbox::{COUNTED_ROWS_MAX, PAUSE_CURSOR, is_transient};
+use pyramid_protocol::pb::v1::{self as pb, OutboxCause, OutboxState};
 use pyramid_runtime::millis;
 use pyramid_telemetry::terminal::shell_quote;
 
-const GUIDE: &str = "docs/guides/outbox.md";
+use super::advice::{GUIDE, Pusher};
 
 /// What the leader knows about the outbox of one database.
 pub(super) struct Outbox<'a> {
@@ -17,6 +17,8 @@ pub(super) struct Outbox<'a> {
     pub(super) cursor: &'a str,
     /// The last report, and its age.
     pub(super) report: Option<(&'a pb::ReportOutboxRequest, Duration)>,
+    /// The reason why rows cannot be sent, or empty, and the cause.
+    pub(super) error: (&'a str, OutboxCause),
     /// Whether no Pod is reporting.
     pub(super) has_gone: bool,
     pub(super) is_paused: bool,
@@ -73,20 +75,21 @@ impl Outbox<'_> {
             summary: words.join(", "),
             message: advice.join(" "),
             cursor: self.cursor.to_owned(),
-            pod: self.pod().to_owned(),
+            pod: self.pusher().map_or("", Pusher::pod).to_owned(),
             report_age_ms: self.report.map(|(_, age)| millis(age)),
             error: self.error().unwrap_or_default().to_owned(),
             backlog: self.backlog().map(|it| self.aged(it)),
+            cause: self.error().map_or(0, |_| self.error.1.into()),
         }
     }
 
-    fn pod(&self) -> &str {
-        self.report.map_or("", |(it, _)| &it.pod)
+    fn pusher(&self) -> Option<Pusher<'_>> {
+        self.report.map(|(it, _)| Pusher(it))
     }
 
     /// Errors are expected during a pause, for example while a dump is loaded.
     fn error(&self) -> Option<&str> {
-        let error = self.report?.0.error.as_str();
+        let (error, _) = self.error;
         (!error.is_empty() && !self.is_paused).then_some(error)
     }
 
@@ -137,23 +140,7 @@ impl Outbox<'_> {
 
     fn error_finding(&self) -> Option<Finding> {
         let error = self.error()?;
-        let pod = self.pod();
-        let log = format!("See the pusher's log in Pod {pod}, and {GUIDE}#if-the-outbox-stops.");
-        let advice = match error {
-            NOT_LISTED => format!(
-                "The database of Pod {pod} has rows for this stream, which no Pod is sending. Add the \
-                 stream to the annotation pyramid.dev/outbox, or to --outbox."
-            ),
-            "DATABASE" => format!(
-                "The pusher cannot use its database. Check the Secret in the annotation \
-                 pyramid.dev/outbox-secret, the database and the grants. {log}"
-            ),
-            "NOT_FOUND" | "DENIED" => format!(
-                "The Writer refuses the pusher, whose service account must be among the stream's \
-                 appenders and readers. {log}"
-            ),
-            _ => log,
-        };
+        let advice = self.pusher()?.error(error, self.error.1);
         let summary = format!("failing with {error}");
         Some(Finding { summary, advice })
     }
@@ -173,20 +160,21 @@ impl Outbox<'_> {
                 self.removal(name)
             ),
         };
-        let (summary, last) = match self.report {
+        let (summary, last, start) = match self.report {
             Some((report, age)) => (
                 format!("no sender for {}", format_age(age)),
-                format!("The last report is from Pod {}", report.pod),
+                format!("The last report is from {}", Pusher(report).name()),
+                Pusher(report).start(),
             ),
             None => (
                 "no sender".to_owned(),
-                "No Pod has reported to the Writer's current leader".to_owned(),
+                "No pusher has reported to the Writer's current leader".to_owned(),
+                "Start the pusher whose outbox lists this stream",
             ),
         };
         let advice = format!(
-            "{last}, so newer rows would wait unseen. Start a Pod that sends this stream, or look into \
-             the view pyramid_outbox_unarchived. If such a Pod is already running, see its \
-             pusher's log.{removal}"
+            "{last}, so newer rows would wait unseen. {start}, or look into the view \
+             pyramid_outbox_unarchived. If such a pusher is already running, see its log.{removal}"
         );
         self.has_gone.then_some(Finding { summary, advice })
     }
@@ -196,8 +184,8 @@ impl Outbox<'_> {
         let advice = if self.error().is_some() || self.is_paused || self.has_gone {
             String::new()
         } else {
-            let pod = self.pod();
-            format!("If the rows do not get fewer, see the pusher's log in Pod {pod}.")
+            let log = self.pusher()?.log();
+            format!("If the rows do not get fewer, see {log}.")
         };
         Some(Finding { summary, advice })
     }
@@ -206,12 +194,7 @@ impl Outbox<'_> {
         let (stream, backlog) = self.unserved()?;
         Some(Finding {
             summary: format!("stream {stream} has {}", self.rows_text(backlog)),
-            advice: format!(
-                "The database also has rows for the stream \"{stream}\", which no Pod is sending. Start \
-                 a Pod that sends these rows, or correct them if the name is wrong. If such a Pod is \
-                 running, check that stream's status and the Pod's log; see \
-                 {GUIDE}#rows-for-another-stream."
-            ),
+            advice: self.pusher()?.unserved(stream),
         })
     }
 
@@ -227,6 +210,12 @@ impl Outbox<'_> {
     }
 
     fn unknown_finding(&self) -> Option<Finding> {
+        if self.report?.0.is_starting && self.error().is_none() && !self.has_gone {
+            return Some(Finding {
+                summary: "starting".to_owned(),
+                advice: String::new(),
+            });
+        }
         let advice = match self.uncounted_place() {
             _ if self.has_gone => return None,
             Some(place) => format!(
@@ -236,8 +225,8 @@ impl Outbox<'_> {
             None if self.backlog().is_some() => return None,
             None if self.error().is_some() || self.is_paused => String::new(),
             None => format!(
-                "The database has not answered Pod {} lately; see {GUIDE}#the-load-on-your-database.",
-                self.pod()
+                "The database has not answered {} lately; see {GUIDE}#the-load-on-your-database.",
+                self.pusher()?.name()
             ),
         };
         let summary = "rows unknown".to_owned();

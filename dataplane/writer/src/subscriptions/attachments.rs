@@ -8,6 +8,7 @@
 //! for a report or a renewal.
 
 mod group;
+mod leader_age;
 pub(crate) mod reports;
 #[cfg(test)]
 mod tests;

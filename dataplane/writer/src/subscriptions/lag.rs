@@ -2,6 +2,7 @@
 //!
 //! Everything here is a pure function of a [`LagSnapshot`], which holds no lock.
 
+mod applied;
 mod backlog;
 mod divergence;
 pub(crate) mod round;

@@ -36,6 +36,7 @@ use crate::process::KillOnDrop;
 const PUBLIC: &[&str] = &[
     "Writer/ListStreams",
     "Writer/ReportOutbox",
+    "Writer/WaitForFlush",
     "Writer/CheckLeader",
     "Writer/GetMembers",
 ];
@@ -48,6 +49,8 @@ const READ_ONLY: &[&str] = &[
     "Writer/ListCursors",
     "Writer/CheckErasure",
     "Writer/CheckTrim",
+    "Writer/CheckApplied",
+    "Admin/CheckApplied",
     "Writer/ListErasures",
     "Admin/GetInfo",
     "Admin/GetStreamConfig",

@@ -20,6 +20,7 @@ mod conditions;
 mod cursors;
 mod erase;
 mod eraser;
+mod flushes;
 mod golden;
 mod harness;
 mod history;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
+use pyramid_protocol::pb::v1::OutboxCause;
 use pyramid_runtime::text::error_chain;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -16,8 +17,8 @@ use tokio_postgres::{AsyncMessage, Client, Config, SimpleQueryMessage, SimpleQue
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::settings::Settings;
-use super::tls;
 use super::url::Server;
+use super::{cause, tls};
 
 /// The name of the connection in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "pyramid-outbox";
@@ -50,6 +51,7 @@ pub(super) struct Endpoint {
 struct Failure {
     endpoint: Endpoint,
     reason: String,
+    cause: OutboxCause,
     /// Whether the server has answered that it is read-only, shutting down or starting.
     is_out_of_service: bool,
 }
@@ -59,6 +61,16 @@ struct Failure {
 pub(super) struct LoginError(Vec<Failure>);
 
 impl LoginError {
+    /// Returns the cause at the server that has come closest to a login. A host often has an address
+    /// at which nothing listens, and a URL often lists standbys.
+    pub(super) fn cause(&self) -> OutboxCause {
+        let causes = self.0.iter().map(|it| it.cause);
+        let best = causes.min_by_key(|it| {
+            [OutboxCause::Unreachable, OutboxCause::ReadOnly].map(|usual| *it == usual)
+        });
+        best.unwrap_or(OutboxCause::Unreachable)
+    }
+
     /// Returns whether a session at `endpoint` must end, because its host no longer leads to a
     /// running primary. The failures of other hosts say nothing about that session. Those of other
     /// addresses count only if the host has lost the session's address.
@@ -149,11 +161,14 @@ impl Session {
         let mut failures = Vec::new();
         for server in &settings.url.servers {
             let login = Self::open_host(&settings, server, &mut failures);
-            let reason = match timeout(CONNECT_TIMEOUT, login).await {
+            let (cause, reason) = match timeout(CONNECT_TIMEOUT, login).await {
                 Ok(Ok(Some(session))) => return Ok(session),
                 Ok(Ok(None)) => continue,
-                Ok(Err(reason)) => reason,
-                Err(_) => format!("no response within {} s", CONNECT_TIMEOUT.as_secs()),
+                Ok(Err(failure)) => failure,
+                Err(_) => (
+                    OutboxCause::Unreachable,
+                    format!("no response within {} s", CONNECT_TIMEOUT.as_secs()),
+                ),
             };
             failures.push(Failure {
                 endpoint: Endpoint {
@@ -161,6 +176,7 @@ impl Session {
                     address: None,
                 },
                 reason,
+                cause,
                 is_out_of_service: false,
             });
         }
@@ -172,11 +188,17 @@ impl Session {
         settings: &Arc<Settings>,
         server: &Server,
         failures: &mut Vec<Failure>,
-    ) -> Result<Option<Self>, String> {
-        let policy = tls::Policy::new(&settings.url, server, settings.ca.is_some())?;
-        let connector = tls::connector(policy.verification, settings).await?;
-        let addresses = resolve(server).await;
-        for address in addresses.map_err(|it| format!("cannot resolve the host: {it}"))? {
+    ) -> Result<Option<Self>, (OutboxCause, String)> {
+        let of_tls = |reason| (OutboxCause::Tls, reason);
+        let policy = tls::Policy::new(&settings.url, server, settings.ca.is_some());
+        let policy = policy.map_err(of_tls)?;
+        let connector = tls::connector(policy.verification, settings).await;
+        let connector = connector.map_err(of_tls)?;
+        let addresses = resolve(server).await.map_err(|error| {
+            let reason = format!("cannot resolve the host: {error}");
+            (OutboxCause::Unreachable, reason)
+        });
+        for address in addresses? {
             let endpoint = Endpoint {
                 server: server.to_string(),
                 address,
@@ -200,6 +222,7 @@ impl Session {
         connector: &MakeRustlsConnect,
     ) -> Result<Self, Failure> {
         let mut reasons = Vec::new();
+        let mut cause = OutboxCause::Unspecified;
         let mut is_out_of_service = false;
         for &mode in attempts {
             let login = async {
@@ -222,12 +245,14 @@ impl Session {
                     }
                     link.close().await;
                     reasons.push("the database does not allow writes".to_owned());
+                    cause = OutboxCause::ReadOnly;
                     is_out_of_service = true;
                     break;
                 }
                 Err(error) => error,
             };
             reasons.push(tls::explain(&error).unwrap_or_else(|| describe(&error)));
+            cause = cause::of_login(&error, config.get_password().is_some());
             is_out_of_service |= error.code() == Some(&SqlState::CANNOT_CONNECT_NOW);
             // The next attempt switches TLS on or off, which can help only if TLS or pg_hba.conf was
             // the obstacle.
@@ -242,6 +267,7 @@ impl Session {
         Err(Failure {
             endpoint,
             reason: reasons.join(", and then "),
+            cause,
             is_out_of_service,
         })
     }
@@ -331,6 +357,7 @@ mod tests {
             let failure = |&(server, address, is_out_of_service): &(&str, _, _)| Failure {
                 endpoint: endpoint(server, address),
                 reason: String::new(),
+                cause: OutboxCause::Unspecified,
                 is_out_of_service,
             };
             let error = LoginError(failures.iter().map(failure).collect());

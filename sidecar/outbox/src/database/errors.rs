@@ -1,9 +1,10 @@
 //! The problems of a database that lacks the SQL that this pusher needs.
 
+use pyramid_protocol::outbox::NOT_INSTALLED;
 use pyramid_sql::REVISION;
 use pyramid_telemetry::terminal::shell_quote;
 
-use crate::problem::{NOT_INSTALLED, Problem};
+use crate::problem::Problem;
 
 pub(super) const INSTALL: &str =
     "apply the output of `pyramid sql postgresql`, unless a dump is still being loaded";

@@ -120,7 +120,7 @@ impl Session {
                 let cause = error.message();
                 not_installed(&format!("the outbox is incomplete: {cause}; {INSTALL}"))
             }
-            Some(_) | None => Problem::new("DATABASE", error_chain(error)),
+            Some(_) | None => Problem::of_database(error.cause(), error_chain(error)),
         };
         // Only a RAISE advises statements. Other errors can quote a row.
         match error.as_db_error() {

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use super::erasures::progress_text;
 use super::loss;
 use crate::output::{format_time, shell_quote};
-use crate::problem::Problem;
 use crate::problem::Severity::{Error, Warning};
+use crate::problem::{Problem, Severity};
 
 /// The longest interval at which a Writer can be set to archive its log, and a minute more.
 const RECOVERY_POINT_AGE_MS_MAX: u64 = 660_000;
@@ -53,20 +53,27 @@ pub(crate) fn find(info: &pb::StreamInfo, now_ms: u64) -> Vec<Problem> {
 
 /// The Writer judges an outbox, and has the advice.
 fn of_outbox(outbox: &pb::OutboxStatus) -> Option<Problem> {
-    let severity = match outbox.state() {
-        OutboxState::Sending if outbox.message.is_empty() => return None,
+    if outbox.state() == OutboxState::Sending && outbox.message.is_empty() {
+        return None;
+    }
+    let title = format!("has an outbox: {}", outbox.summary);
+    let severity = outbox_severity(outbox.state());
+    Some(Problem::new(severity, title, "").with_causes([&outbox.message]))
+}
+
+pub(crate) fn outbox_severity(state: OutboxState) -> Severity {
+    match state {
         OutboxState::Failing | OutboxState::LostTransactions | OutboxState::RowsWaiting => Error,
         OutboxState::Paused
         | OutboxState::NoSender
         | OutboxState::RowsUnknown
         | OutboxState::Sending
         | OutboxState::Unspecified => Warning,
-    };
-    let title = format!("has an outbox: {}", outbox.summary);
-    Some(Problem::new(severity, title, "").with_causes([&outbox.message]))
+    }
 }
 
-pub(super) fn outbox_json(outbox: &pb::OutboxStatus) -> Value {
+pub(crate) fn outbox_json(outbox: &pb::OutboxStatus) -> Value {
+    let cause = Some(outbox.cause()).filter(|it| *it != pb::OutboxCause::Unspecified);
     let known = |text: &String| Some(text.clone()).filter(|it| !it.is_empty());
     json!({
         "state": outbox.state().as_str_name().strip_prefix("OUTBOX_STATE_"),
@@ -76,6 +83,7 @@ pub(super) fn outbox_json(outbox: &pb::OutboxStatus) -> Value {
         "pod": known(&outbox.pod),
         "report_age_ms": outbox.report_age_ms,
         "error": known(&outbox.error),
+        "cause": cause.and_then(|it| it.as_str_name().strip_prefix("OUTBOX_CAUSE_")),
         "unsent_rows": outbox.backlog.map(|it| it.unsent_rows),
         "oldest_age_ms": outbox.backlog.map(|it| it.oldest_age_ms),
         "lost_transactions": outbox.backlog.map(|it| it.lost_transactions),

@@ -95,6 +95,42 @@ impl SubscriptionClient {
         }
     }
 
+    /// Works like [`Self::get`], or without a name like [`Self::list`], and adds the stopped outboxes.
+    pub(super) async fn statuses(
+        &mut self,
+        name: Option<&SubscriptionName>,
+        all_namespaces: bool,
+        streams_max: u32,
+    ) -> anyhow::Result<Vec<Subscription>> {
+        match self {
+            Self::Writer(_, admin) => {
+                let mut all = match name {
+                    Some(name) => vec![writer::get(admin, name, streams_max).await?],
+                    None => writer::list(admin, "", streams_max).await?,
+                };
+                writer::add_outboxes(admin, &mut all).await?;
+                Ok(all)
+            }
+            #[cfg(feature = "kubernetes")]
+            Self::Cluster(cluster) => {
+                objects::statuses(cluster, name, all_namespaces, streams_max).await
+            }
+        }
+    }
+
+    /// Returns the generation that the Writer must have, so that it acts on the latest change.
+    #[cfg_attr(
+        not(feature = "kubernetes"),
+        expect(clippy::unused_async, reason = "a Writer is never behind itself")
+    )]
+    pub(super) async fn generation(&self, name: &SubscriptionName) -> anyhow::Result<u64> {
+        match self {
+            Self::Writer(..) => Ok(0),
+            #[cfg(feature = "kubernetes")]
+            Self::Cluster(cluster) => objects::generation(cluster, name).await,
+        }
+    }
+
     /// Returns whether the subscription delivers the stream with this full name.
     pub(super) async fn has_stream(
         &mut self,

@@ -153,6 +153,19 @@ pub(super) struct Subscription {
     /// Ordered by stream and epoch.
     pub(super) divergences: Vec<Divergence>,
     pub(super) divergences_omitted: u64,
+    /// The full names of all streams. On a cluster, those of a selector are known only to the status.
+    pub(super) stream_names: Vec<String>,
+    /// The worst first. Only the status looks them up.
+    pub(super) stopped_outboxes: Vec<StoppedOutbox>,
+}
+
+/// The worst outbox of a stream, in any state other than sending.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct StoppedOutbox {
+    pub(super) stream: String,
+    pub(super) state: pb::OutboxState,
+    pub(super) summary: String,
+    pub(super) message: String,
 }
 
 impl Subscription {

@@ -3,22 +3,25 @@
 //! Every request uses the caller's own permissions, so Kubernetes authorizes and audits it. The
 //! progress is what the operator last wrote to the status.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, anyhow, ensure};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, Preconditions};
-use kube::core::Selector;
+use kube::core::{Selector, SelectorExt as _};
 use kube::{Api, ResourceExt};
-use pyramid_crds::condition::{find, types};
+use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::subscription::{self as crd, Guarantee, State, StreamLag, SubscriptionStatus};
 use pyramid_crds::{Stream, Subscription as Object, annotation};
 use pyramid_protocol::key;
-use pyramid_protocol::pb::v1::{self as pb, PushState};
+use pyramid_protocol::pb::v1::{self as pb, OutboxState, PushState};
 use serde_json::{Map, Value, json};
 
 use super::model::{
-    Change, Divergence, RemovedSubscription, Settings, Skip, StreamProgress, Subscription,
-    SubscriptionName, Summary, UPDATE_ATTEMPTS_MAX,
+    Change, Divergence, RemovedSubscription, Settings, Skip, StoppedOutbox, StreamProgress,
+    Subscription, SubscriptionName, Summary, UPDATE_ATTEMPTS_MAX,
 };
+use super::outboxes;
 use crate::cluster::streams::format_condition;
 use crate::cluster::{ALL_NAMESPACES, ChartRole, Cluster, DEFAULT_ACCOUNT, explain_api_error};
 use crate::output::print_notice;
@@ -39,12 +42,41 @@ pub(super) async fn list(
     all_namespaces: bool,
     streams_max: u32,
 ) -> anyhow::Result<Vec<Subscription>> {
+    let found = fetch_all(cluster, all_namespaces).await?;
+    let convert = |object| to_subscription(object, streams_max);
+    found.iter().map(convert).collect()
+}
+
+/// Returns one subscription or all, with the stopped outboxes of their streams.
+pub(super) async fn statuses(
+    cluster: &Cluster,
+    name: Option<&SubscriptionName>,
+    all_namespaces: bool,
+    streams_max: u32,
+) -> anyhow::Result<Vec<Subscription>> {
+    let found = match name {
+        Some(name) => vec![fetch(cluster, name).await?],
+        None => fetch_all(cluster, all_namespaces).await?,
+    };
+    with_outboxes(cluster, &found, streams_max).await
+}
+
+/// Works like [`statuses`] for the cluster's namespace, and prints nothing.
+pub(super) async fn console_statuses(
+    cluster: &Cluster,
+    streams_max: u32,
+) -> anyhow::Result<Vec<Subscription>> {
+    let found = fetch_quietly(cluster, &cluster.namespace).await?;
+    with_outboxes(cluster, &found, streams_max).await
+}
+
+async fn fetch_all(cluster: &Cluster, all_namespaces: bool) -> anyhow::Result<Vec<Object>> {
     let namespace = if all_namespaces {
         ALL_NAMESPACES
     } else {
         &cluster.namespace
     };
-    let found = list_quietly(cluster, namespace, streams_max).await?;
+    let found = fetch_quietly(cluster, namespace).await?;
     if found.is_empty() {
         let scope = if all_namespaces {
             "any namespace".into()
@@ -56,25 +88,99 @@ pub(super) async fn list(
     Ok(found)
 }
 
-pub(super) async fn list_quietly(
-    cluster: &Cluster,
-    namespace: &str,
-    streams_max: u32,
-) -> anyhow::Result<Vec<Subscription>> {
+async fn fetch_quietly(cluster: &Cluster, namespace: &str) -> anyhow::Result<Vec<Object>> {
     let api: Api<Object> = match namespace {
         ALL_NAMESPACES => Api::all(cluster.client.clone()),
         namespace => Api::namespaced(cluster.client.clone(), namespace),
     };
-    let found = match api.list(&ListParams::default()).await {
-        Ok(found) => found.items,
-        Err(error) => {
-            return Err(explain_api_error(cluster, &error, &ChartRole::VIEW, namespace).await);
+    match api.list(&ListParams::default()).await {
+        Ok(found) => Ok(found.items),
+        Err(error) => Err(explain_api_error(cluster, &error, &ChartRole::VIEW, namespace).await),
+    }
+}
+
+/// Takes the outboxes from the Stream objects. A namespace that the caller may not see is left out,
+/// because a consumer often has no role in that of its producer.
+async fn with_outboxes(
+    cluster: &Cluster,
+    objects: &[Object],
+    streams_max: u32,
+) -> anyhow::Result<Vec<Subscription>> {
+    let mut namespaces = BTreeSet::new();
+    for object in objects {
+        let own = object.metadata.namespace.as_deref().unwrap_or_default();
+        let listed = object.spec.streams.iter().flatten();
+        namespaces.extend(listed.map(|it| it.namespace_or(own)));
+        namespaces.extend(object.spec.stream_selector.as_ref().map(|_| own));
+    }
+    let mut streams = Vec::new();
+    for namespace in namespaces {
+        let api = Api::<Stream>::namespaced(cluster.client.clone(), namespace);
+        match api.list(&ListParams::default()).await {
+            Ok(found) => streams.extend(found.items),
+            Err(kube::Error::Api(status)) if status.is_forbidden() => {}
+            Err(error) => {
+                return Err(explain_api_error(cluster, &error, &ChartRole::VIEW, namespace).await);
+            }
         }
-    };
-    found
+    }
+    to_statuses(objects, &streams, streams_max)
+}
+
+fn to_statuses(
+    objects: &[Object],
+    streams: &[Stream],
+    streams_max: u32,
+) -> anyhow::Result<Vec<Subscription>> {
+    let stopped = streams
         .iter()
-        .map(|object| to_subscription(object, streams_max))
-        .collect()
+        .filter_map(|it| Some((it, to_stopped_outbox(it)?)));
+    let stopped: Vec<_> = stopped.collect();
+    let mut all = Vec::new();
+    for object in objects {
+        let mut subscription = to_subscription(object, streams_max)?;
+        let selector = object.spec.stream_selector.clone();
+        if let Some(selector) = selector.and_then(|it| Selector::try_from(it).ok()) {
+            let selected = stopped.iter().filter(|(stream, outbox)| {
+                stream.metadata.namespace == object.metadata.namespace
+                    && selector.matches(stream.labels())
+                    && subscription.park_to.as_ref() != Some(&outbox.stream)
+            });
+            let names = &mut subscription.stream_names;
+            names.extend(selected.map(|(_, it)| it.stream.clone()));
+            names.sort_unstable();
+            names.dedup();
+        }
+        all.push(subscription);
+    }
+    outboxes::assign(&mut all, stopped.into_iter().map(|(_, it)| it).collect());
+    Ok(all)
+}
+
+fn to_stopped_outbox(stream: &Stream) -> Option<StoppedOutbox> {
+    let status = stream.status.as_ref()?;
+    let condition = find(&status.conditions, types::OUTBOX_SENDING);
+    let condition = condition.filter(|it| it.status != "True")?;
+    let summary = status.outbox.clone().unwrap_or_default();
+    let repetition = format!("Outbox: {summary}.");
+    let message = condition.message.strip_prefix(&repetition);
+    Some(StoppedOutbox {
+        stream: format!("{}/{}", stream.namespace()?, stream.name_any()),
+        state: match condition.reason.as_str() {
+            reasons::OUTBOX_FAILING => OutboxState::Failing,
+            reasons::LOST_TRANSACTIONS => OutboxState::LostTransactions,
+            reasons::ROWS_WAITING => OutboxState::RowsWaiting,
+            reasons::PAUSED => OutboxState::Paused,
+            reasons::NO_PUSHERS => OutboxState::NoSender,
+            _ => OutboxState::RowsUnknown,
+        },
+        message: message.unwrap_or(&condition.message).trim().to_owned(),
+        summary,
+    })
+}
+
+pub(super) async fn generation(cluster: &Cluster, name: &SubscriptionName) -> anyhow::Result<u64> {
+    Ok(to_count(fetch(cluster, name).await?.metadata.generation).unwrap_or(0))
 }
 
 async fn fetch(cluster: &Cluster, name: &SubscriptionName) -> anyhow::Result<Object> {
@@ -400,11 +506,14 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
     streams.truncate(usize::try_from(streams_max)?);
     let own = object.namespace().unwrap_or_default();
     let park_to = object.spec.on_reject.as_ref().map(|it| &it.park_to);
+    let full_name = |it: &crd::StreamRef| format!("{}/{}", it.namespace_or(&own), it.name);
     Ok(Subscription {
+        stream_names: (object.spec.streams.iter().flatten().map(full_name)).collect(),
+        stopped_outboxes: Vec::new(),
         summary,
         archived_only: object.spec.delivery.archived_only,
         at_least_once: object.spec.delivery.guarantee == Guarantee::AtLeastOnce,
-        park_to: park_to.map(|it| format!("{}/{}", it.namespace_or(&own), it.name)),
+        park_to: park_to.map(full_name),
         skips,
         streams_omitted: rows - streams.len() as u64,
         streams,
@@ -566,6 +675,45 @@ mod tests {
         ] {
             assert_eq!(describe(streams, conditions), (state, message.to_owned()));
         }
+    }
+
+    #[test]
+    fn stopped_outboxes_of_listed_and_selected_streams_are_found() {
+        let stream = |(namespace, name, team, status, reason): (&str, &str, &str, &str, &str)| {
+            let condition = json!({
+                "type": "OutboxSending", "status": status, "reason": reason,
+                "message": "Outbox: why. Do this.", "lastTransitionTime": "2030-01-01T00:00:00Z",
+            });
+            serde_json::from_value(json!({
+                "metadata": {"namespace": namespace, "name": name, "labels": {"team": team}},
+                "spec": {},
+                "status": {"outbox": "why", "conditions": [condition]},
+            }))
+            .unwrap()
+        };
+        let streams = [
+            ("bank", "listed", "b", "Unknown", reasons::NO_PUSHERS),
+            ("bank", "foreign", "a", "False", reasons::PAUSED),
+            ("shop", "selected", "a", "False", reasons::OUTBOX_FAILING),
+            ("shop", "sending", "a", "True", reasons::AS_EXPECTED),
+            ("shop", "unselected", "b", "False", reasons::PAUSED),
+        ];
+        let spec = json!({
+            "streams": [{"namespace": "bank", "name": "listed"}],
+            "streamSelector": {"matchLabels": {"team": "a"}},
+        });
+        let found = to_statuses(&[object(&spec, &Value::Null)], &streams.map(stream), 0).unwrap();
+        let expected = [
+            ("shop/selected", OutboxState::Failing),
+            ("bank/listed", OutboxState::NoSender),
+        ];
+        let expected = expected.map(|(stream, state)| StoppedOutbox {
+            stream: stream.to_owned(),
+            state,
+            summary: "why".to_owned(),
+            message: "Do this.".to_owned(),
+        });
+        assert_eq!(found[0].stopped_outboxes, expected);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::client::SubscriptionClient;
 use super::model::{Skip, StreamProgress, Subscription, Summary, token};
-use super::problems;
+use super::{outboxes, problems};
 use crate::backend::BackendArgs;
 use crate::cluster::Cluster;
 use crate::connection::WriterTarget;
@@ -62,6 +62,9 @@ shards. The totals in the first line cover all streams.
 Each shard has its own row, such as orders#5/32. Its LAG counts all records after its position, also
 those of other shards. A shard that always lags most has a hot key.
 
+Rows that are still in an outbox are in no lag. If the outbox of a stream is not sending, the first
+line says so. To wait until all rows are applied, use `pyramid sub wait`.
+
 NEXT is the offset that the next appended record gets. ACCEPTED is the offset that the application
 has stored, and SOURCE is where that position is from:
   reported    A pusher has reported it recently
@@ -114,10 +117,8 @@ pub(super) async fn status(
         max_rows,
     } = args;
     let mut client = SubscriptionClient::open(backend).await?;
-    let all = match name {
-        Some(name) => vec![client.get(&client.resolve(&name), max_rows).await?],
-        None => client.list(all_namespaces, max_rows).await?,
-    };
+    let name = name.map(|it| client.resolve(&it));
+    let all = Box::pin(client.statuses(name.as_ref(), all_namespaces, max_rows)).await?;
     let blocks: Vec<_> = all.iter().map(status_lines).collect();
     note_delay(&client, all.len(), output);
     output.print_all(blocks.join(&String::new()), all.iter().map(status_json))
@@ -133,14 +134,16 @@ fn note_delay(client: &SubscriptionClient, subscription_count: usize, output: &O
 
 /// Returns the JSON output of `pyramid sub status` and its problems, for the console.
 pub(crate) async fn statuses_of_writer(target: &WriterTarget) -> anyhow::Result<Vec<Value>> {
-    let all = super::writer::list(&mut target.admin().await?, "", CONSOLE_ROWS_MAX).await?;
+    let mut admin = target.admin().await?;
+    let mut all = super::writer::list(&mut admin, "", CONSOLE_ROWS_MAX).await?;
+    super::writer::add_outboxes(&mut admin, &mut all).await?;
     Ok(all.iter().map(console_json).collect())
 }
 
 /// Does the same for the namespace of a cluster.
 pub(crate) async fn statuses_of_cluster(cluster: &Cluster) -> anyhow::Result<Vec<Value>> {
     #[cfg(feature = "kubernetes")]
-    return super::objects::list_quietly(cluster, &cluster.namespace, CONSOLE_ROWS_MAX)
+    return super::objects::console_statuses(cluster, CONSOLE_ROWS_MAX)
         .await
         .map(|all| all.iter().map(console_json).collect());
     #[cfg(not(feature = "kubernetes"))]
@@ -149,7 +152,9 @@ pub(crate) async fn statuses_of_cluster(cluster: &Cluster) -> anyhow::Result<Vec
 
 fn console_json(subscription: &Subscription) -> Value {
     let mut object = status_json(subscription);
-    let problems = problems::find(subscription, SystemClock.wall_ms());
+    let mut problems = problems::find(subscription, SystemClock.wall_ms());
+    problems.extend(outboxes::problems(&subscription.stopped_outboxes));
+    problems.sort_by_key(|it| it.severity);
     if let Some(fields) = object.as_object_mut() {
         fields.insert("problems".to_owned(), json!(problems));
     }
@@ -173,7 +178,12 @@ fn summary_json(summary: &Summary) -> Value {
 
 fn status_json(subscription: &Subscription) -> Value {
     let mut object = summary_json(&subscription.summary);
+    let stopped_outboxes = subscription.stopped_outboxes.iter();
     let details = [
+        (
+            "stopped_outboxes",
+            stopped_outboxes.map(outboxes::to_json).collect(),
+        ),
         ("archived_only", json!(subscription.archived_only)),
         ("at_least_once", json!(subscription.at_least_once)),
         ("park_to", json!(subscription.park_to)),
@@ -241,6 +251,7 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
         skips,
         streams,
         streams_omitted,
+        stopped_outboxes,
         ..
     } = subscription;
     let mut details = Vec::new();
@@ -250,6 +261,7 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
     let problems = problems::find(subscription, SystemClock.wall_ms());
     let advice = problems.into_iter().map(|it| it.advice);
     details.extend(advice.filter(|it| !it.is_empty()));
+    details.extend(outboxes::lines(stopped_outboxes));
     details.extend(stream_table(streams));
     if *streams_omitted > 0 {
         details.push(format!(
@@ -290,7 +302,7 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
         });
     let shards = (summary.shards > 1).then(|| format!("{} shards, ", summary.shards));
     let totals = format!(
-        "{}: {}, {}{}, lag {}, lag time {}{}",
+        "{}: {}, {}{}, lag {}, lag time {}{}{}",
         summary.name,
         summary.state(),
         shards.unwrap_or_default(),
@@ -299,7 +311,8 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
             .lag_records
             .map_or(UNKNOWN.to_owned(), |lag| pluralize(lag, "record")),
         format_age(summary.lag_seconds),
-        parked.unwrap_or_default()
+        parked.unwrap_or_default(),
+        escape_for_terminal(&outboxes::headline(stopped_outboxes))
     );
     let details = details
         .iter()
@@ -504,8 +517,7 @@ mod tests {
             ],
             streams: vec![stream],
             streams_omitted: 5,
-            divergences: Vec::new(),
-            divergences_omitted: 0,
+            ..Subscription::default()
         }
     }
 

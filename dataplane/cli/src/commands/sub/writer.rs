@@ -1,14 +1,17 @@
 //! The subscriptions of a Writer outside Kubernetes, through its Admin service.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, bail};
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState, Reason};
 use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{Grantee, SpiffeId};
 
 use super::model::{
-    Change, Divergence, RemovedSubscription, Settings, Skip, StreamProgress, Subscription,
-    SubscriptionName, Summary, UPDATE_ATTEMPTS_MAX, is_raise,
+    Change, Divergence, RemovedSubscription, Settings, Skip, StoppedOutbox, StreamProgress,
+    Subscription, SubscriptionName, Summary, UPDATE_ATTEMPTS_MAX, is_raise,
 };
+use super::outboxes;
 use crate::admin::AdminConnection;
 use crate::output::{print_notice, shell_quote};
 
@@ -62,9 +65,41 @@ pub(super) async fn list(
             streams: stats.streams.into_iter().map(to_progress).collect(),
             divergences: stats.divergences.into_iter().map(to_divergence).collect(),
             divergences_omitted: stats.divergences_omitted.into(),
+            stream_names: declared.streams,
+            stopped_outboxes: Vec::new(),
         });
     }
     Ok(found)
+}
+
+/// Looks up the stopped outboxes of the subscriptions' streams.
+pub(super) async fn add_outboxes(
+    admin: &mut AdminConnection,
+    subscriptions: &mut [Subscription],
+) -> anyhow::Result<()> {
+    let names = subscriptions.iter().flat_map(|it| &it.stream_names);
+    let names: BTreeSet<_> = names.collect();
+    let mut streams = Vec::new();
+    if names.len() > SINGLE_LOOKUPS_MAX {
+        let all = admin.list_config("stream").await?;
+        streams.extend(all.into_iter().filter_map(|it| it.stream));
+    } else {
+        for name in names {
+            let config = admin.stream_config(&name.parse()?).await?;
+            streams.extend(config.and_then(|it| it.stream));
+        }
+    }
+    let stopped = streams.into_iter().filter_map(|stream| {
+        let worst = stream.outboxes.into_iter().next()?;
+        (worst.state() != pb::OutboxState::Sending).then(|| StoppedOutbox {
+            stream: stream.name,
+            state: worst.state(),
+            summary: worst.summary,
+            message: worst.message,
+        })
+    });
+    outboxes::assign(subscriptions, stopped.collect());
+    Ok(())
 }
 
 pub(super) async fn get(
