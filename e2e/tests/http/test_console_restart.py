@@ -85,6 +85,24 @@ class Restart(ConsoleTestCase):
         self.assertEqual(self.dev["console"], new)
         self.assertEqual([httpx.get(it).status_code for it in [new, new.copy_with(path=old.path)]], [200, 404])
 
+    def test_recovery_is_announced(self):
+        dev = self.start_dev()
+        self.pyramid("stream", "create", "orders")
+        self.pyramid("stream", "append", "orders", "kept")
+        self.pyramid("stream", "seal", "orders", "--wait")
+        self.open(f"{self.dev['console']}#stream?name=orders&record=0")
+        link = self.page.get_by_role("link", name="Link to this record").get_attribute("href")
+        stop(dev)
+        (self.directory / ".pyramid/identity").unlink()
+        for name in ["wal", "checkpoint"]:
+            shutil.rmtree(self.directory / ".pyramid" / name, ignore_errors=True)
+        self.pyramid("recover", "--take-over", "--allow-loss", "--segment-bytes=16MiB")
+        self.start_dev()
+        self.shows("The Writer was recovered")
+        expect(self.main.locator("summary > :last-child")).to_have_text(["kept"])
+        self.page.goto(self.dev["console"] + link)
+        expect(self.main.locator("details[open] pre")).to_have_text("kept")
+
     def test_separate_console_follows_dev(self):
         def start_with(value, *flags):
             dev = self.start_dev(*flags)
