@@ -118,6 +118,20 @@ async fn console_works_in_a_browser() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn console_finds_and_pages_through_records() {
+    if network::isolate().await.unwrap() {
+        run_python("test_console_records", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_survives_a_restart() {
+    if network::isolate().await.unwrap() {
+        run_python("test_console_restart", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn console_shows_hostile_records_as_text() {
     if network::isolate().await.unwrap() {
         run_python("test_console.Security", "").await;
