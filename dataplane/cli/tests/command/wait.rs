@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::{Request, Response, Status};
 
-use crate::harness::{DevProcess, run};
+use crate::harness::{DevProcess, run, wait_until};
 
 #[derive(Default)]
 struct Database {
@@ -147,8 +147,8 @@ fn halt_and_pause_end_the_wait_until_their_remedy() {
         "{halted}"
     );
     let skip = "sub skip dev-orders --stream=orders --offset=0 --reason=broken --yes";
-    run(&mut dev.command(skip.split(' '))).ok();
-    crate::harness::wait_until("the skip has ended the halt", || {
+    assert_eq!(run(&mut dev.command(skip.split(' '))).code, Some(0));
+    wait_until("the skip has ended the halt", || {
         let output = dev.command(["sub", "wait", "dev-orders"]).output().unwrap();
         output.status.success().then_some(())
     });

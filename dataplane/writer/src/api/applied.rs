@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use pyramid_protocol::StreamName;
-use pyramid_protocol::limits::WATCH_STREAMS_MAX;
+use pyramid_protocol::limits::{NAME_BYTES_MAX, WATCH_STREAMS_MAX};
 use pyramid_protocol::outbox::FLUSH_WAIT_TIME;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_state::Stream;
@@ -28,6 +28,10 @@ pub(super) async fn check(
     caller: &Caller,
     request: &pb::CheckAppliedRequest,
 ) -> Result<pb::CheckAppliedResponse, Refusal> {
+    if !(1..=NAME_BYTES_MAX).contains(&request.subscription.len()) {
+        let message = format!("a subscription name must be 1 to {NAME_BYTES_MAX} bytes long");
+        return Err(refusals::bad_request(message));
+    }
     let leadership = member.ensure_leader().await?;
     let allowance = member.allowances.of(caller);
     // The snapshot visits all subscriptions, so a tenant takes one at a time.
