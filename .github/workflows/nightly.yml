@@ -34,6 +34,7 @@ jobs:
           - {id: cluster, command: make cluster-test, minutes: 180, tools: true, root: true}
           - {id: upgrade, command: make upgrade-test, minutes: 120, tools: true, root: true}
           - {id: release, command: make release-test, minutes: 150, tools: true, root: true}
+          - {id: install, command: make install-test, minutes: 150, tools: true, root: true}
           - {id: torture, command: make torture, minutes: 180, tools: true, root: true}
           - {id: monitoring, command: make monitoring-test, minutes: 60, tools: true}
           - {id: stores, command: make stores-test, minutes: 60, tools: true}
@@ -110,7 +111,7 @@ jobs:
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
           buildah containerd runc containernetworking-plugins iproute2 iptables ipset conntrack curl
       - name: Install the registry and the C compiler for static programs
-        if: matrix.id == 'release'
+        if: matrix.id == 'release' || matrix.id == 'install'
         run: sudo apt-get install --yes --no-install-recommends docker-registry musl-tools
       - name: Install Valgrind and the C compiler for static programs
         if: matrix.id == 'instructions'

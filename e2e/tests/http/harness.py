@@ -70,8 +70,13 @@ class TestCase(unittest.TestCase):
         demo = complete.with_name("demo")
         self.assertTrue((demo / "pyramid").exists(), "build the demo's programs with `make build-with-demo`")
         self.assertIn("this build lacks Kubernetes", self.run_command(demo / "pyramid", "--help").stdout)
+        return self.path_with(demo)
+
+    def path_with(self, programs):
+        """Returns a PATH with the programs of this directory in place of those of the build."""
+        complete = Path(shutil.which("pyramid")).parent
         others = [it for it in os.environ["PATH"].split(":") if it != str(complete)]
-        return ":".join([str(demo), str(Path(sys.executable).parent), *others])
+        return ":".join([str(programs), str(Path(sys.executable).parent), *others])
 
     def reset_database(self, db):
         """Leaves only Pyramid's migration in a PostgreSQL database."""

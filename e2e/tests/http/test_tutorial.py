@@ -1,4 +1,4 @@
-"""Follows `docs/start/tutorial.md` in one shell, with the programs of `make demo`.
+"""Follows `docs/start/tutorial.md` in one shell, with the programs of `make demo` or the CLI in INSTALLED_CLI.
 
 It saves the page's programs, runs its commands and compares their output.
 """
@@ -28,7 +28,8 @@ class Tutorial(TestCase):
     def setUp(self):
         super().setUp()
         server = urlsplit(os.environ["DATABASE_URL"])
-        self.env = os.environ | {"PATH": self.demo_path(), "PGHOST": server.hostname, "PGPORT": str(server.port), "PGUSER": server.username}
+        installed = os.environ.get("INSTALLED_CLI")
+        self.env = os.environ | {"PATH": self.path_with(installed) if installed else self.demo_path(), "PGHOST": server.hostname, "PGPORT": str(server.port), "PGUSER": server.username}
 
     def test_server_that_cannot_start_shows_its_error(self):
         steps = [text for _, _, text, _ in BLOCK.findall(STEPS) if text.startswith("start")]

@@ -6,7 +6,7 @@ OUT := target/publish
 RELEASE = OUT="$(OUT)" REGISTRY="$(REGISTRY)" PLAIN_HTTP="$(PLAIN_HTTP)" TAG="$(TAG)" \
 	DOWNLOAD_URL="$(DOWNLOAD_URL)" e2e/tools/release/release.sh
 
-.PHONY: freeze release release-check release-linux release-macos release-files release-push release-docs release-test demo-arm64
+.PHONY: freeze release release-check release-linux release-macos release-files release-push release-docs release-test install-test demo-arm64
 
 ##@ Release (see docs/internals/releasing.md)
 
@@ -54,6 +54,12 @@ release-test: cluster-tools ## release the optimised programs, or those in PREBU
 	$(call require,docker-registry,on Debian: apt-get install docker-registry)
 	$(MAKE) $(if $(PREBUILT),,programs) build
 	MAKE="$(MAKE)" e2e/tools/release/install-test.sh $(or $(PREBUILT),$(DIST)) $(HOST_ARCH) $(TARGET)/debug/pyramid-cluster
+
+# INSTALL_FLAGS=--debug shortens the build of `cargo install`.
+install-test: PROGRAMS := pyramid
+install-test: $(if $(PREBUILT),,programs) build examples ## install the CLI with `cargo install --git` and from a release's archive, and run the tutorial with each
+	CARGO="$(CARGO)" e2e/tools/release/install-cli.sh $(abspath $(TARGET))/installed $(or $(PREBUILT),$(DIST)) $(INSTALL_FLAGS)
+	$(CARGO) test --workspace --locked --test process -- --ignored installed_cli_runs_the_tutorial
 
 demo-arm64: $(ZIGBUILD) ## build the demo for arm64, and run it under qemu
 	$(call require,qemu-aarch64,on Debian: apt-get install qemu-user)
