@@ -54,7 +54,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A dev directory contains at least one of these, however early its first start crashed.
 const MARKER_FILES: [&str; 3] = [LOCK_FILE, IDENTITY_FILE, "kek"];
 /// What Git must ignore in a directory that Pyramid has not created.
-const OWN_PATTERNS: [&str; 18] = [
+const OWN_PATTERNS: [&str; 19] = [
     "/dev.lock",
     "/dev.json",
     "/console.json",
@@ -64,6 +64,7 @@ const OWN_PATTERNS: [&str; 18] = [
     "/trust-domain",
     "/tls/",
     "/grants-pending",
+    "/upgraded",
     "/object-store",
     "/objects/",
     "/lock",

@@ -3,7 +3,10 @@
 If a test fails, fix the build, and never the recording. See docs/internals/compatibility-checks.md#the-upgrade-from-the-release.
 """
 
+import json
+import os
 import re
+import time
 
 from fixtures import positions_of, program, run
 from released import RELEASED_SQL, ROLES_OF_HEADER, ROLES_OF_PAGES, SHARDS, Scenario, as_role
@@ -45,6 +48,20 @@ class StoredByTheRelease(Scenario):
         self.assertEqual(self.shop.value("SELECT retention::text FROM pyramid_outbox_settings"), "100 years")
         for roles in [ROLES_OF_PAGES, ROLES_OF_HEADER]:
             self.assertEqual(as_role(self.shop, roles.application).query("SELECT mark FROM pyramid_outbox_unarchived WHERE batch IS NULL"), [])
+
+    def test_dev_raises_the_feature_level_a_day_after_the_upgrade(self):
+        directory = self.directory / ".pyramid"
+        self.start_writer()
+        for hours, level, suffixes in [(23, 1, {".pyc"}), (25, 2, {".pyc", ".chunk"})]:
+            self.stop(self.writer)
+            os.utime(directory / "upgraded", (time.time() - hours * 3600,) * 2)
+            self.start_writer()
+            self.assertEqual(json.loads(self.pyramid("replica", "feature-level", "--output=json"))["level"], level)
+            self.pyramid("stream", "append", "orders", "tea")
+            self.pyramid("stream", "seal", "orders", "--wait")
+            self.assertEqual({it.suffix for it in directory.glob("objects/*/c/*/*/*")}, suffixes)
+        self.assertFalse((directory / "upgraded").exists())
+        self.assertEqual(len(self.pyramid("stream", "read", "orders", "--output=json").splitlines()), self.stream()["next_offset"])
 
     def test_bucket_and_outbox_replace_a_lost_volume(self):
         sent = self.order_count() - self.shop.value("SELECT count(*) FROM pyramid_outbox_unarchived WHERE batch IS NULL")

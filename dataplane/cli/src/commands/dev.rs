@@ -12,6 +12,7 @@
 
 mod banner;
 mod console;
+mod feature_level;
 mod logging;
 #[cfg(feature = "kubernetes")]
 mod manifests;
@@ -828,7 +829,9 @@ async fn provision(
         fs::remove_file(&dir.grants_pending)
             .with_context(|| format!("remove {}", dir.grants_pending.display()))?;
     }
-    let leader = admin.leader_info().await?.node_id;
+    let info = admin.leader_info().await?;
+    feature_level::raise_if_due(admin, &info, &dir.path).await;
+    let leader = info.node_id;
     let created = subscriptions::apply(admin, plan, plan, None, pusher_identity).await?;
     Ok(ProvisionResult {
         cluster_id,

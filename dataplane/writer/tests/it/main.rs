@@ -42,6 +42,7 @@ mod retention;
 mod shipping;
 mod skips;
 mod store;
+mod suffixes;
 mod tenants;
 mod turns;
 mod wrong_reads;
