@@ -97,6 +97,8 @@ pub const MEMBER_EPOCH: &str = "pyramid.dev/member-epoch";
 pub const ROTATE_ROOT: &str = "pyramid.dev/rotate-root";
 /// Annotation on the Secret `pyramid-ca` in which the operator reports what a rotation waits for.
 pub const ROOT_STATUS: &str = "pyramid.dev/root-status";
+/// The start of a [`ROOT_STATUS`] with which the operator refuses the content of the Secret.
+pub const ROOT_REFUSED: &str = "Refused: ";
 /// Annotation on the Secret `pyramid-ca` in which the operator records the roots that it generated
 /// and the progress of a rotation, as JSON.
 pub const ROOT_STATE: &str = "pyramid.dev/root-state";

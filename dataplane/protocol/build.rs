@@ -45,6 +45,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .codec_path("crate::codec::BoundedCodec")
         .bytes(".")
+        .boxed(".pyramid.v1.Refusal.detail.missing_permission")
         .btree_map(".pyramid.v1.PushRequest")
         .btree_map(".pyramid.v1.CursorUpdate")
         .skip_debug(SECRET)

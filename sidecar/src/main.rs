@@ -8,7 +8,7 @@ use anyhow::Context;
 use clap::Parser;
 use pyramid_pusher::{Config, ListenAddresses, config, graceful_stop, pod};
 use pyramid_runtime::{open_files, threads};
-use pyramid_telemetry::logs;
+use pyramid_telemetry::{commands, logs};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -90,6 +90,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         }
         Some(RunMode::Run(in_pod)) => {
             logs::start(&in_pod.logs)?;
+            commands::set_completer(commands::add_namespace);
             let config = pod::Config::try_from(in_pod.config)?;
             let environment = pod::Environment::default();
             let pusher = pod::run(config, environment, sender, shutdown.clone());

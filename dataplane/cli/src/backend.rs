@@ -62,12 +62,10 @@ impl BackendArgs {
         self.writer.data_dir()
     }
 
-    /// Returns the flags with which another command selects the same system.
-    pub(crate) fn to_flags(&self) -> Vec<String> {
-        let flags = self.writer.flags().into_iter().chain(self.cluster.flags());
-        flags
-            .filter_map(|(name, value)| Some(format!("--{name}={}", value?)))
-            .collect()
+    /// Makes offered commands repeat the flags that were given, for a command that may not connect.
+    pub(crate) fn remember(&self) {
+        self.writer.remember();
+        self.cluster.remember();
     }
 
     /// Returns the value of `-n` if it is a number. Namespaces can have such names, so the long

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use crate::dev_dir::store;
 use crate::exit::{EXIT_PROBLEMS, UsageError};
 use crate::files::{InputFile, KeyFile};
+use crate::offer;
 use crate::output;
 use crate::signals::{InterruptedError, ShutdownSignal};
 
@@ -104,6 +105,7 @@ pub(crate) struct Bucket {
 impl BucketArgs {
     /// Adds the object store flags that `pyramid dev` was last started with.
     pub(crate) fn with_recorded_flags(self, data_dir: &Path) -> anyhow::Result<Self> {
+        self.remember(data_dir);
         let (object_store, objects) =
             store::merge_recorded_flags(data_dir, self.object_store, self.objects)?;
         Ok(Self {
@@ -112,6 +114,53 @@ impl BucketArgs {
             kek_file: self.kek_file,
             cluster_id: self.cluster_id,
         })
+    }
+
+    /// Makes offered commands read the same objects with the same keys.
+    fn remember(&self, data_dir: &Path) {
+        offer::remember(self.store_options());
+        let default_key_file = data_dir.join("kek");
+        let key_file = match &self.kek_file {
+            Some(file) => file.path().filter(|it| it.is_file() || it.is_dir()),
+            None => self.object_store.as_ref().map(|_| &*default_key_file),
+        };
+        offer::remember([
+            ("--kek-file", key_file.map(offer::absolute)),
+            ("--cluster-id", self.cluster_id.map(|it| it.to_string())),
+        ]);
+        if self.object_store.is_none() {
+            offer::remember_data_dir(data_dir);
+        }
+    }
+
+    /// Returns the flags that select the object store from any directory.
+    pub(crate) fn store_options(&self) -> [(&'static str, Option<String>); 6] {
+        let ObjectArgs {
+            store_prefix,
+            store_endpoint,
+            store_region,
+            store_ca,
+            store_credentials,
+        } = self.objects.clone();
+        let url = self
+            .object_store
+            .clone()
+            .map(|url| match url.strip_prefix("file:") {
+                Some(path) => format!("file:{}", offer::absolute(Path::new(path))),
+                None => url,
+            });
+        let path = |path: Option<PathBuf>| path.as_deref().map(offer::absolute);
+        [
+            ("--object-store", url),
+            (
+                "--store-prefix",
+                Some(store_prefix).filter(|it| !it.is_empty()),
+            ),
+            ("--store-endpoint", store_endpoint),
+            ("--store-region", store_region),
+            ("--store-ca", path(store_ca)),
+            ("--store-credentials", path(store_credentials)),
+        ]
     }
 
     /// Opens the objects for reading. Without `--cluster-id`, the store must contain exactly one.

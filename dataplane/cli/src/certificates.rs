@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::dev_dir::{self, GRANTS_PENDING_FILE};
 use crate::git_ignore;
+use crate::offer;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The CA is valid for 100 years, because a machine without a real-time clock may create it in
@@ -295,7 +296,8 @@ pub(crate) fn load_ca(data_dir: &Path) -> anyhow::Result<Authority> {
     match Authority::load(&CertificateDirs::in_dir(&tls(data_dir)).authority) {
         Err(authority::Error::Missing { .. }) => bail!(
             "no CA found in {name}; check --ca-dir, or create one with `pyramid certificate \
-             init --ca-dir {name}`",
+             init --ca-dir {}`",
+            offer::path_word(data_dir),
             name = data_dir.display()
         ),
         loaded => Ok(loaded?),

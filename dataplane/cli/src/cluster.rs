@@ -35,7 +35,9 @@ use pyramid_protocol::bootstrap::{BOOTSTRAP_KEY, Bootstrap, CONFIG_MAP, TRUST_BU
 use pyramid_runtime::input;
 use pyramid_runtime::text::error_chain;
 
+use crate::exit::MissingRoleError;
 use crate::files::TEXT_BYTES_MAX;
+use crate::offer;
 
 /// The default namespace of the Helm release.
 pub(crate) const SYSTEM_NAMESPACE: &str = "pyramid-system";
@@ -110,16 +112,17 @@ impl Args {
         kubeconfig.is_some() || names.into_iter().any(Option::is_some)
     }
 
-    pub(crate) fn flags(&self) -> Vec<(&'static str, Option<String>)> {
-        vec![
+    /// Makes offered commands repeat the flags that were given.
+    pub(crate) fn remember(&self) {
+        offer::remember([
             (
-                "kubeconfig",
-                self.kubeconfig.as_ref().map(|it| it.display().to_string()),
+                "--kubeconfig",
+                self.kubeconfig.as_deref().map(offer::absolute),
             ),
-            ("context", self.context.clone()),
-            ("namespace", self.namespace.clone()),
-            ("service-account", self.service_account.clone()),
-        ]
+            ("--context", self.context.clone()),
+            ("--namespace", self.namespace.clone()),
+            ("--service-account", self.service_account.clone()),
+        ]);
     }
 
     /// Returns the value of `--namespace`.
@@ -221,6 +224,15 @@ impl Args {
             Some(config) => (config, "of this Pod".to_owned()),
             None => Box::pin(self.load()).await?,
         };
+        self.remember();
+        // Another shell may have another KUBECONFIG, and the current context may change.
+        let file = std::env::var_os("KUBECONFIG").map(PathBuf::from);
+        let file = file.filter(|it| it.is_file());
+        offer::remember([
+            ("--kubeconfig", file.as_deref().map(offer::absolute)),
+            ("--context", (!is_in_pod).then(|| context_name.clone())),
+            ("--namespace", Some(config.default_namespace.clone())),
+        ]);
         let Self {
             namespace,
             service_account,
@@ -470,8 +482,8 @@ impl ChartRole {
             return command;
         }
         format!(
-            "{command}; kubectl create role {cluster_role}-{account} --namespace {namespace} \
-             --verb=create --resource=serviceaccounts/token --resource-name={account}; kubectl \
+            "{command} && kubectl create role {cluster_role}-{account} --namespace {namespace} \
+             --verb=create --resource=serviceaccounts/token --resource-name={account} && kubectl \
              create rolebinding '{cluster_role}-{account}:{name}' --namespace {namespace} \
              --role={cluster_role}-{account} --user='{user}'"
         )
@@ -563,7 +575,10 @@ pub(crate) async fn explain_api_error(
     }
     let user = user(cluster).await.unwrap_or_else(|| "USER".to_owned());
     let command = role.grant_command(namespace, &user, &cluster.account);
-    anyhow!("{text}; an administrator can grant access with `{command}`")
+    MissingRoleError(format!(
+        "{text}; an administrator can grant access with `{command}`"
+    ))
+    .into()
 }
 
 /// The Helm chart, as the installation guide names it.
@@ -650,8 +665,8 @@ mod tests {
     fn non_default_service_account_needs_an_extra_role() {
         let default = ChartRole::USE.grant_command("shop", "alice", DEFAULT_ACCOUNT);
         let web = ChartRole::USE.grant_command("shop", "alice", "web");
-        let more = "; kubectl create role pyramid-use-web --namespace shop --verb=create \
-                    --resource=serviceaccounts/token --resource-name=web; kubectl create \
+        let more = " && kubectl create role pyramid-use-web --namespace shop --verb=create \
+                    --resource=serviceaccounts/token --resource-name=web && kubectl create \
                     rolebinding 'pyramid-use-web:alice' --namespace shop --role=pyramid-use-web \
                     --user='alice'";
         assert_eq!(web, format!("{default}{more}"));

@@ -22,6 +22,7 @@ use pyramid_protocol::{SpiffeId, StreamName};
 use pyramid_runtime::SystemClock;
 use pyramid_runtime::net::{self, BoxIo, Connect, TcpConnect};
 use pyramid_storage::{Fetcher, HttpSettings};
+use pyramid_telemetry::commands::Command;
 use pyramid_tls::Tls;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
@@ -32,7 +33,7 @@ use crate::admin::{AdminConnection, CallerIdentity};
 use crate::certificates::CertificateDirs;
 use crate::demo_build::CLUSTER_ADVICE;
 use crate::dev_dir::{self, DATA_DIR, DevInfo};
-use crate::output::shell_quote;
+use crate::offer;
 
 const DEFAULT_WRITER_ADDRESS: &str = "127.0.0.1:7400";
 const DEFAULT_ADMIN_ADDRESS: &str = "127.0.0.1:7402";
@@ -174,17 +175,15 @@ impl Args {
         !self.writer.is_empty()
     }
 
-    pub(crate) fn flags(&self) -> Vec<(&'static str, Option<String>)> {
-        let path = |path: &Option<PathBuf>| path.as_ref().map(|it| it.display().to_string());
-        vec![
-            (
-                "writer",
-                self.has_writer_flag().then(|| self.writer.join(",")),
-            ),
-            ("admin", self.admin.as_ref().map(|it| it.join(","))),
-            ("tls", path(&self.tls)),
-            ("data-dir", path(&self.data_dir)),
-        ]
+    /// Makes offered commands repeat the flags that were given.
+    pub(crate) fn remember(&self) {
+        let writers = self.has_writer_flag().then(|| self.writer.join(","));
+        offer::remember([
+            ("--writer", writers),
+            ("--admin", self.admin.as_ref().map(|it| it.join(","))),
+            ("--tls", self.tls.as_deref().map(offer::absolute)),
+            ("--data-dir", self.data_dir.as_deref().map(offer::absolute)),
+        ]);
     }
 
     pub(crate) fn data_dir(&self) -> &Path {
@@ -219,6 +218,7 @@ impl Args {
         if let Some(url) = self.pusher() {
             return WriterTarget::for_pusher(url);
         }
+        self.remember();
         let Self {
             writer,
             admin,
@@ -244,6 +244,7 @@ impl Args {
         let data_dir = data_dir.unwrap_or_else(|| DATA_DIR.into());
         Ok(match find_running_dev(&data_dir, is_named)? {
             Some(dev) => {
+                offer::remember_data_dir(&data_dir);
                 let dev = WriterTarget::for_dev(dev);
                 WriterTarget {
                     admin: admin.or(dev.admin),
@@ -251,11 +252,14 @@ impl Args {
                     ..dev
                 }
             }
-            None => WriterTarget {
-                admin: admin.or_else(|| Some(vec![DEFAULT_ADMIN_ADDRESS.to_owned()])),
-                tls,
-                ..WriterTarget::plain(vec![DEFAULT_WRITER_ADDRESS.to_owned()])
-            },
+            None => {
+                offer::remember([("--writer", Some(DEFAULT_WRITER_ADDRESS.to_owned()))]);
+                WriterTarget {
+                    admin: admin.or_else(|| Some(vec![DEFAULT_ADMIN_ADDRESS.to_owned()])),
+                    tls,
+                    ..WriterTarget::plain(vec![DEFAULT_WRITER_ADDRESS.to_owned()])
+                }
+            }
         })
     }
 }
@@ -550,7 +554,7 @@ fn find_running_dev(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<De
         bail!(
             "`pyramid dev` is not running in {name}; start it with `pyramid dev --data-dir {}`, \
              or pass --writer; {CLUSTER_ADVICE}",
-            shell_quote(&name.to_string())
+            offer::path_word(data_dir)
         );
     }
     // The process is starting or stopping, or its disk was full.
@@ -743,7 +747,6 @@ pub(crate) fn explain_refusal(
     refusal: &Refusal,
 ) -> anyhow::Error {
     let message = &refusal.message;
-    let quoted = shell_quote(stream.as_str());
     match (access, refusal.reason()) {
         (AccessMethod::Pusher, Reason::Denied) => {
             anyhow!("{message}; check the permissions with `kubectl get stream -o yaml`")
@@ -755,15 +758,16 @@ pub(crate) fn explain_refusal(
         ),
         // The Writer does not distinguish a missing stream from one the caller cannot access.
         (AccessMethod::Direct, Reason::NotFound) => anyhow!(
-            "{message}; create the stream with `pyramid stream create {quoted}`, or grant access \
-             with `pyramid stream grant`"
+            "{message}; create the stream with {}, or grant access with `pyramid stream grant`",
+            Command::new("stream create", stream.as_str())
         ),
-        (AccessMethod::Direct, Reason::Denied) => {
-            let flag = ["append", "read", "manage", "erase"]
-                .into_iter()
-                .find(|it| message.contains(&format!("lacks the {it} permission")))
-                .map_or_else(String::new, |it| format!(" --{it} NAME"));
-            anyhow!("{message}; grant the permission with `pyramid stream grant {quoted}{flag}`")
+        (AccessMethod::Direct, Reason::Denied)
+            if let Some(pb::refusal::Detail::MissingPermission(missing)) = &refusal.detail =>
+        {
+            let flag = format!("--{}", missing.permission);
+            let grant = Command::new("stream grant", stream.as_str());
+            let grant = grant.option(&flag, &missing.identity);
+            anyhow!("{message}; grant the permission with {grant}")
         }
         _ => anyhow!("{message}"),
     }
@@ -771,10 +775,9 @@ pub(crate) fn explain_refusal(
 
 /// Returns the error for a stream that is unknown to the Admin service, which sees all streams.
 pub(crate) fn explain_missing(stream: &StreamName) -> anyhow::Error {
-    let quoted = shell_quote(stream.as_str());
+    let create = Command::new("stream create", stream.as_str());
     anyhow!(
-        "stream {stream} not found; create it with `pyramid stream create {quoted}`, or list \
-         streams with `pyramid stream ls`"
+        "stream {stream} not found; create it with {create}, or list streams with `pyramid stream ls`"
     )
 }
 

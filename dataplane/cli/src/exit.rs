@@ -33,3 +33,8 @@ impl ErrorList {
         }
     }
 }
+
+/// Kubernetes refuses the caller, who lacks a role.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct MissingRoleError(pub(crate) String);

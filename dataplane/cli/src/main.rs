@@ -5,6 +5,7 @@
 //! Kubernetes [`cluster`], and [`bucket`] opens the object store. [`dev_dir`] manages the data
 //! directory of `pyramid dev`, [`certificates`] is the CA outside Kubernetes, [`records`] parses and
 //! selects records, [`files`] reads what arguments name, and [`output`] prints results and progress.
+//! [`offer`] makes the commands in messages reach the same instance.
 //!
 //! The exit code is 0 on success, 1 on failure, 2 for invalid usage, 3 if a check has found problems,
 //! 4 if it is incomplete, and 130 if interrupted. [`verify`], [`recover`] and [`export`] exit with 74
@@ -31,6 +32,7 @@ mod export_file;
 mod files;
 mod git_ignore;
 mod help;
+mod offer;
 mod output;
 mod preview;
 mod problem;
@@ -154,10 +156,12 @@ fn exit_with_usage_error(error: clap::Error) -> ! {
 }
 
 fn main() -> ExitCode {
-    let Args { command, output } = parser()
-        .try_get_matches()
+    let mut parser = parser();
+    let Args { command, output } = parser
+        .try_get_matches_from_mut(std::env::args_os())
         .and_then(|matches| Args::from_arg_matches(&matches))
         .unwrap_or_else(|error| exit_with_usage_error(error));
+    offer::install(parser);
     let mut output = Output::new(output);
     let runtime = match threads::runtime(threads::WRITER_CORES_MAX) {
         Ok(runtime) => runtime,

@@ -19,9 +19,7 @@ impl Args {
         false
     }
 
-    pub(crate) fn flags(&self) -> Vec<(&'static str, Option<String>)> {
-        Vec::new()
-    }
+    pub(crate) fn remember(&self) {}
 
     pub(crate) fn namespace_flag(&self) -> Option<&str> {
         None

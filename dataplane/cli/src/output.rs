@@ -20,6 +20,7 @@ use pyramid_protocol::json::{self, JsonRecord};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position};
 use pyramid_runtime::{Clock, SystemClock, duration, millis, past_time};
+use pyramid_telemetry::commands::{Command, complete};
 use pyramid_telemetry::terminal;
 pub(crate) use pyramid_telemetry::terminal::shell_quote;
 use serde::Serialize;
@@ -125,6 +126,16 @@ impl Output {
         self.flush()
     }
 
+    /// Works like [`Self::print_all`] for lines that offer commands and quote no record.
+    pub(crate) fn advise(
+        &mut self,
+        lines: impl IntoIterator<Item = impl AsRef<str>>,
+        objects: impl IntoIterator<Item = impl Serialize>,
+    ) -> anyhow::Result<()> {
+        let lines = lines.into_iter().map(|it| complete(it.as_ref()));
+        self.print_all(lines, objects)
+    }
+
     pub(crate) fn flush(&mut self) -> anyhow::Result<()> {
         self.stdout.flush().map_err(map_write_error)
     }
@@ -159,8 +170,13 @@ pub(crate) fn ignore_closed(printed: anyhow::Result<()>) -> anyhow::Result<()> {
 }
 
 /// Prints one line to standard error, where it cannot mix with results. It is escaped on a
-/// terminal.
+/// terminal, and its commands are [completed](crate::offer).
 pub(crate) fn print_notice(text: &str) {
+    print_quotation(&complete(text));
+}
+
+/// Works like [`print_notice`] for a line of a record, which offers no commands.
+pub(crate) fn print_quotation(text: &str) {
     let mut stderr = io::stderr().lock();
     let is_terminal = stderr.is_terminal();
     // A failure to write to standard error cannot be reported.
@@ -200,15 +216,20 @@ pub(crate) async fn confirm(question: &str) -> anyhow::Result<()> {
         io::stdin().is_terminal(),
         "nothing was changed; pass --yes to confirm, because standard input is not a terminal"
     );
-    let question = escape_for_terminal(question);
-    write!(io::stderr(), "{question} [y/N] ").context("ask for confirmation")?;
-    let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
-    let answer = answer.context("read the answer")?.unwrap_or_default();
+    let answer = ask(&format!("{} [y/N]", complete(question))).await?;
     let is_yes = ["y", "yes"]
         .iter()
         .any(|yes| answer.trim().eq_ignore_ascii_case(yes));
     ensure!(is_yes, "not confirmed; nothing was changed");
     Ok(())
+}
+
+/// Asks on the terminal, and returns the line that the user types.
+pub(crate) async fn ask(question: &str) -> anyhow::Result<String> {
+    let question = escape_for_terminal(question);
+    write!(io::stderr(), "{question} ").context("ask a question")?;
+    let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
+    Ok(answer.context("read the answer")?.unwrap_or_default())
 }
 
 /// Warns that removing `stream` drops its pending erasure. Fails with `--yes`, because a script
@@ -220,9 +241,9 @@ pub(crate) fn guard_pending_erasure(stream: &str, yes: bool) -> anyhow::Result<(
     );
     ensure!(
         !yes,
-        "nothing was changed: {risk}; wait until `pyramid stream erasures {}` shows that it is \
-         complete, or confirm on a terminal without --yes",
-        shell_quote(stream)
+        "nothing was changed: {risk}; wait until {} shows that it is complete, or confirm on a \
+         terminal without --yes",
+        Command::new("stream erasures", stream)
     );
     print_notice(&format!("warning: {risk}"));
     Ok(())
@@ -230,13 +251,10 @@ pub(crate) fn guard_pending_erasure(stream: &str, yes: bool) -> anyhow::Result<(
 
 /// Explains how to get back the records of a trim or a removal. `stream` is the full name.
 pub(crate) fn undo_hint(stream: &str) -> String {
-    // A name that starts with a dash must not be taken for a flag.
-    let separator = if stream.starts_with('-') { "-- " } else { "" };
-    format!(
-        "Within the recovery window, `pyramid export --until TIME {separator}{}` gets the records \
-         back",
-        shell_quote(stream)
-    )
+    let export = Command::new("export", stream).option("--until", "TIME");
+    complete(&format!(
+        "Within the recovery window, {export} gets the records back"
+    ))
 }
 
 /// Escapes remote text wherever it is printed, for text that is measured or laid out first.

@@ -2,9 +2,13 @@
 //!
 //! The commands print problems, and the console only displays them, so both give the same advice.
 
-use serde::Serialize;
+use pyramid_telemetry::commands::{self, complete, complete_command};
+use serde::{Serialize, Serializer};
 
 use crate::output::shell_quote;
+
+/// The words that stand for a value which only the user knows.
+const PLACEHOLDERS: [&str; 3] = ["OFFSET", "TIME", "VALUE"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -14,15 +18,17 @@ pub(crate) enum Severity {
     Warning,
 }
 
-/// The fields are what the console gets.
+/// The fields are what the console gets, with their commands [completed](crate::offer).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Problem {
     pub(crate) severity: Severity,
     /// A sentence about a Writer, or one that follows the name of a stream or a subscription.
     pub(crate) title: String,
     /// Texts that the command prints in another place, such as the message of a row.
+    #[serde(serialize_with = "complete_all")]
     pub(crate) causes: Vec<String>,
     /// What to do, unless the causes say that.
+    #[serde(serialize_with = "crate::offer::serialize")]
     pub(crate) advice: String,
     /// The words of each command that the texts name, quoted for a shell.
     pub(crate) commands: Vec<Vec<String>>,
@@ -52,54 +58,56 @@ impl Problem {
         self
     }
 
-    /// Offers those commands of the texts that have `name` as an argument. The texts must not quote a
-    /// record with its backticks, or the record could plant a command.
+    /// Offers those commands of the texts that have `name` as an argument, and run as they are. The
+    /// texts must not quote a record with its backticks, or the record could plant a command.
     pub(crate) fn with_commands_about(mut self, name: &str) -> Self {
         let name = shell_quote(name);
         let texts = self.causes.iter().chain([&self.advice]);
-        let commands = texts.flat_map(|it| commands_in(it));
-        self.commands = commands
-            .filter(|it| it.iter().any(|it| *it == name))
-            .collect();
+        let is_offered = |command: &&str| {
+            let words = commands::words(command);
+            words.first() == Some(&"pyramid")
+                && words.contains(&&*name)
+                && words.iter().all(|it| *it == name || is_argument(it))
+        };
+        let offered = texts
+            .flat_map(|it| commands::in_backticks(it))
+            .filter(is_offered);
+        let to_words = |it: String| {
+            commands::words(&it)
+                .into_iter()
+                .map(str::to_owned)
+                .collect()
+        };
+        self.commands = offered.map(complete_command).map(to_words).collect();
         self
     }
 }
 
-/// Returns the words of each `pyramid` command in backticks, unless a shell would do more than run it.
-fn commands_in(text: &str) -> Vec<Vec<String>> {
-    let starts = text.match_indices("`pyramid ");
-    let commands = starts.filter_map(|(at, _)| parse_command(text.get(at + 1..)?));
-    commands.collect()
+fn complete_all<S: Serializer>(texts: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(texts.iter().map(|it| complete(it)))
 }
 
-/// Parses words as [`shell_quote`] writes them, up to the closing backtick.
-fn parse_command(text: &str) -> Option<Vec<String>> {
-    let mut words = vec![String::new()];
+/// Returns whether a word is no placeholder, and is quoted as [`shell_quote`] does it, so that a
+/// shell only passes it on.
+fn is_argument(word: &str) -> bool {
     let mut is_quoted = false;
-    let mut characters = text.chars();
-    loop {
-        let character = characters.next().filter(|it| !it.is_control())?;
-        let word = words.last_mut()?;
-        match character {
+    let mut characters = word.chars();
+    while let Some(character) = characters.next() {
+        let is_plain = match character {
             // fish reads a backslash in single quotes as an escape.
-            '\\' if is_quoted => return None,
-            '\\' => word.extend([
-                character,
-                characters.next().filter(|it| "'\\".contains(*it))?,
-            ]),
+            '\\' => !is_quoted && characters.next().is_some_and(|it| "'\\".contains(it)),
             '\'' => {
                 is_quoted = !is_quoted;
-                word.push(character);
+                true
             }
-            _ if is_quoted => word.push(character),
-            '`' => return Some(words),
-            ' ' => words.push(String::new()),
-            _ if character.is_alphanumeric() || "_-./:@%+=,".contains(character) => {
-                word.push(character);
-            }
-            _ => return None,
+            _ if is_quoted => !character.is_control(),
+            _ => character.is_alphanumeric() || "_-./:@%+=,".contains(character),
+        };
+        if !is_plain {
+            return false;
         }
     }
+    !word.split(':').any(|it| PLACEHOLDERS.contains(&it))
 }
 
 #[cfg(test)]
@@ -135,6 +143,7 @@ mod tests {
             "\\; x`",
             "\nx`",
             "'open`",
+            "--to 1:2:OFFSET`",
             "",
         ] {
             let advice = format!("`pyramid sub retry a {rest}");

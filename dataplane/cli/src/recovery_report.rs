@@ -22,7 +22,7 @@ pub(crate) fn print_report(
     next: Option<&str>,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    output.print_all(
+    output.advise(
         to_text(report, names, next),
         [to_json(report, names, next.is_some())],
     )

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use pyramid_protocol::pb::stored::v1::{ObjectRef, Subscription};
-use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_protocol::pb::v1::refusal::Detail;
+use pyramid_protocol::pb::v1::{MissingPermission, Reason, Refusal};
 use pyramid_protocol::{Grantee, OperatorTerm, SpiffeId};
 use pyramid_runtime::net::Peer;
 use pyramid_state::{Stream, Tenant};
@@ -266,7 +267,11 @@ impl Caller {
                 let name = stream.name.as_str();
                 let message =
                     format!("{identity} lacks the {permission} permission on stream {name:?}");
-                Err(Refusal::new(Reason::Denied, message))
+                let missing = Detail::MissingPermission(Box::new(MissingPermission {
+                    identity: identity.to_string(),
+                    permission: permission.to_string(),
+                }));
+                Err(Refusal::new(Reason::Denied, message).with_detail(missing))
             }
             AccessDecision::Hidden => Err(self.stream_not_found(stream.name.as_str())),
         }
@@ -460,7 +465,10 @@ mod tests {
         };
         let cluster_id = vec![7; 16].into();
         let mut commands = vec![
-            Command::Bootstrap(stored::Bootstrap { cluster_id }),
+            Command::Bootstrap(stored::Bootstrap {
+                cluster_id,
+                feature_level: 0,
+            }),
             create("a", 1, permissions),
             create("b", 2, StreamPermissions::default()),
         ];
@@ -771,7 +779,12 @@ mod tests {
             .check(Permission::Append, a)
             .unwrap_err();
         let text = "spiffe://td/ns/a/sa/web lacks the append permission on stream \"a\"";
-        assert_eq!(denied, Refusal::new(Reason::Denied, text));
+        let missing = Detail::MissingPermission(Box::new(MissingPermission {
+            identity: WEB_IDENTITY.to_owned(),
+            permission: "append".to_owned(),
+        }));
+        let expected = Refusal::new(Reason::Denied, text).with_detail(missing);
+        assert_eq!(denied, expected);
         let b = state.stream_by_name(&"b".parse().unwrap()).unwrap();
         let hidden = authenticated(WEB_IDENTITY)
             .check(Permission::Append, b)

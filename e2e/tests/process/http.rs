@@ -89,6 +89,24 @@ async fn tutorial_works_as_documented() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the programs that `make install-test` installs"]
+async fn installed_cli_runs_the_tutorial() {
+    if network::isolate().await.unwrap() {
+        let programs = program("pyramid").unwrap().with_file_name("");
+        for way in ["git", "archive"] {
+            let dir = TestDir::new().unwrap();
+            let server = Postgresql::start(&dir).await.unwrap();
+            let installed = format!("{}/../installed/{way}/bin", programs.display());
+            let variables = [
+                ("DATABASE_URL", &*server.url),
+                ("INSTALLED_CLI", &installed),
+            ];
+            run_python_with("test_tutorial", &variables).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unchanged_receivers_get_every_record() {
     if network::isolate().await.unwrap() {
         example("receiver-go").unwrap();
@@ -135,6 +153,13 @@ async fn console_survives_a_restart() {
 async fn console_shows_hostile_records_as_text() {
     if network::isolate().await.unwrap() {
         run_python("test_console.Security", "").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn offered_commands_work_as_copied() {
+    if network::isolate().await.unwrap() {
+        run_python("test_offers", "").await;
     }
 }
 

@@ -20,7 +20,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
-use pyramid_crds::annotation::{ROOT_STATE, ROOT_STATUS, ROTATE_ROOT, TRUST_DOMAIN};
+use pyramid_crds::annotation::{ROOT_REFUSED, ROOT_STATE, ROOT_STATUS, ROTATE_ROOT, TRUST_DOMAIN};
 use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, millis};
 use pyramid_tls::authority::{ROOT_BACKDATE, ROOT_EXPIRY_MARGIN};
@@ -197,7 +197,7 @@ pub(crate) fn plan_refusal(secret: &Secret, in_use: &str, error: &Error) -> Opti
         .get(TRUST_DOMAIN)
         .map_or(in_use, String::as_str);
     let status = RootStatus::warning(format!(
-        "Refused: {}. Running operators keep the previous roots, and new ones cannot start.",
+        "{ROOT_REFUSED}{}. Running operators keep the previous roots, and new ones cannot start.",
         error_chain(error)
     ));
     Update::new(secret, recorded, &RotationState::read(secret), status, None)

@@ -122,6 +122,15 @@ mod tests {
     }
 
     #[test]
+    fn value_loses_its_mark_and_has_a_limit() {
+        assert_eq!(read(&[("A", "\u{feff}b\r\n")]).unwrap().0["a"], "b");
+        let longest = "b".repeat(64 << 10);
+        read(&[("A", &longest)]).unwrap();
+        let error = read(&[("A", &(longest + "b"))]).unwrap_err();
+        assert!(error.ends_with("limit of 65536 bytes"), "{error}");
+    }
+
+    #[test]
     fn values_are_sent_but_never_shown() {
         let fixed = read(&[("Authorization", "Bearer s3cret\n"), ("Host", "a.b")]).unwrap();
         let mut request = HeaderMap::new();

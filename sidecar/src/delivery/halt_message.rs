@@ -3,6 +3,7 @@
 
 use pyramid_protocol::{Offset, Position, PositionToken};
 use pyramid_runtime::text::truncate;
+use pyramid_telemetry::commands::Command;
 use pyramid_telemetry::terminal::shell_quote;
 
 use crate::application::negotiation::StreamView;
@@ -66,11 +67,10 @@ pub(crate) fn failing_record_message(
     error: &str,
     can_park: bool,
 ) -> String {
-    let park = if can_park { " --park" } else { "" };
     let commands = fit_names(key, |name, stream| {
         format!(
             "; if the record is the cause, run {}",
-            skip_command(name, stream, offset, park)
+            skip_command(name, stream, offset, can_park)
         )
     });
     as_quotation(truncate(error, MESSAGE_BYTES_MAX - commands.len())) + &commands
@@ -127,30 +127,12 @@ fn loss(safe: Option<Offset>) -> String {
     }
 }
 
-/// Formats a `pyramid sub` command.
-fn command(verb: &str, subscription: &str, flags: &str) -> String {
-    let name = shell_quote(subscription);
-    // A name that starts with a dash must not be taken for a flag.
-    match subscription.starts_with('-') {
-        true => format!("`pyramid sub {verb}{flags} -- {name}`"),
-        false => format!("`pyramid sub {verb} {name}{flags}`"),
-    }
-}
-
-fn stream_flag(stream: &str) -> String {
-    let separator = if stream.starts_with('-') { '=' } else { ' ' };
-    format!(" --stream{separator}{}", shell_quote(stream))
-}
-
-fn skip_command(subscription: &str, stream: &str, offset: Offset, flag: &str) -> String {
-    let flags = format!(
-        "{} --offset {offset}{flag} --reason TEXT",
-        stream_flag(stream)
-    );
-    format!(
-        "{}, with --to for a range",
-        command("skip", subscription, &flags)
-    )
+fn skip_command(subscription: &str, stream: &str, offset: Offset, parks: bool) -> String {
+    let skip = Command::new("sub skip", subscription)
+        .option("--stream", stream)
+        .option("--offset", offset);
+    let skip = if parks { skip.flag("--park") } else { skip };
+    format!("{skip}, with --to for a range")
 }
 
 /// Names the flag that limits a skip to `key`. A long key is left out.
@@ -180,13 +162,13 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         HaltReason::Rejected {
             offset, ref key, ..
         } => {
-            let skip = skip_command(subscription, stream, offset, "") + key_advice(key).as_str();
-            let retry = command("retry", subscription, "");
+            let skip = skip_command(subscription, stream, offset, false) + key_advice(key).as_str();
+            let retry = Command::new("sub retry", subscription);
             return format!("; fix the cause and run {retry}, or run {skip}");
         }
         HaltReason::Shards(ShardFault::PositionsLost) => {
-            let flags = format!("{} --from OFFSET", stream_flag(stream));
-            let replay = command("replay", subscription, &flags);
+            let replay = Command::new("sub replay", subscription).option("--stream", stream);
+            let replay = replay.option("--from", "OFFSET");
             return format!("; choose where to continue, and run {replay}");
         }
         // The pusher has seen the Writer's positions from both before and after a recovery.
@@ -214,7 +196,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             (stored, by_hand(change), safe)
         }
         HaltReason::Shards(ShardFault::TooFew(count)) => {
-            let scale = command("scale", subscription, &format!(" --shards {count}"));
+            let scale = Command::new("sub scale", subscription).option("--shards", count);
             return format!("; run {scale}, or raise spec.delivery.shards to at least {count}");
         }
         // No command ends these, and their causes name the fix.
@@ -268,17 +250,14 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         (Some(view), None) => format!("{}:{}:OFFSET", view.stream_id, view.epoch),
         (None, _) => "ID:EPOCH:OFFSET".to_owned(),
     };
-    let stream = stream_flag(stream);
-    let from = match &context.shards {
-        Some(shards) => format!(
-            "{} --through {}",
-            PositionToken(shards.from),
-            shards.through
-        ),
-        None => PositionToken(stored).to_string(),
+    let command = Command::new("sub move", subscription).option("--stream", stream);
+    let command = match &context.shards {
+        Some(shards) => command
+            .option("--from", PositionToken(shards.from))
+            .option("--through", shards.through),
+        None => command.option("--from", PositionToken(stored)),
     };
-    let flags = format!("{stream} --from {from} --to {to} --reason TEXT");
-    let command = command("move", subscription, &flags);
+    let command = command.option("--to", to);
     format!("; {lead_in} run {command}{second_gap}")
 }
 
@@ -290,7 +269,7 @@ mod tests {
     use crate::delivery::halt::HaltedShards;
     use crate::delivery::parking::NotParked;
 
-    const SKIP_END: &str = "--offset 4 --reason TEXT`, with --to for a range";
+    const SKIP_END: &str = "--offset 4`, with --to for a range";
 
     fn message(subscription: &str, stream: &str, halt: &HaltReason) -> String {
         let key = SubscribedStream::whole(subscription, stream);
@@ -350,7 +329,7 @@ mod tests {
             message("shop/s", "shop/a", &rejected("bad\x1b[2J", None)),
             "the application rejected the record at offset 4: bad [2J; fix the cause and run \
              `pyramid sub retry shop/s`, or run `pyramid sub skip shop/s --stream shop/a \
-             --offset 4 --reason TEXT`, with --to for a range"
+             --offset 4`, with --to for a range"
         );
     }
 
@@ -406,7 +385,7 @@ mod tests {
                 "8:2:12",
             ),
         ] {
-            let command = format!("move s --stream a --from 8:1:3 --to {to} --reason TEXT`");
+            let command = format!("move s --stream a --from 8:1:3 --to {to}`");
             let message = message("s", "a", &halt);
             assert!(message.contains(&command), "{message}");
         }
@@ -425,10 +404,10 @@ mod tests {
              offset 4 on; these offsets now hold other records, so undo the lost records from your \
              own data, or else replay the stream or restore a backup (follow \
              docs/guides/change-a-database.md), then run \
-             `pyramid sub move s --stream a --from 8:1:9 --to 8:2:5 --reason TEXT`; the move also \
+             `pyramid sub move s --stream a --from 8:1:9 --to 8:2:5`; the move also \
              leaves out the trimmed records at offsets 4 to 5 (exclusive), so restore their data first"
         );
-        assert!(lost_from(5).ends_with("--to 8:2:5 --reason TEXT`"));
+        assert!(lost_from(5).ends_with("--to 8:2:5`"));
     }
 
     #[test]
@@ -510,10 +489,7 @@ mod tests {
                 message.contains(&format!("; affected shards: {shards};")),
                 "{message}"
             );
-            assert!(
-                message.ends_with(&format!("--from {flags} --reason TEXT`")),
-                "{message}"
-            );
+            assert!(message.ends_with(&format!("--from {flags}`")), "{message}");
         }
     }
 
@@ -543,13 +519,9 @@ mod tests {
             (
                 "a b",
                 "it's $x",
-                r"skip 'a b' --stream 'it'\''s $x' --offset 4 --reason TEXT`",
+                r"skip 'a b' --stream 'it'\''s $x' --offset 4`",
             ),
-            (
-                "-s",
-                "-a",
-                "skip --stream=-a --offset 4 --reason TEXT -- -s`",
-            ),
+            ("-s", "-a", "skip --stream=-a --offset 4 -- -s`"),
         ] {
             let message = message(subscription, stream, &rejected("bad", None));
             let end = format!("{command}, with --to for a range");

@@ -80,7 +80,8 @@ impl Publisher {
             }
             Effect::Halted { is_shared } => {
                 if !is_shared || self.admit(&format!("{} {state:?}", stream.stream)) {
-                    tracing::error!(%stream, subscription, "stream halted: {message}");
+                    let completed = commands::complete(message);
+                    tracing::error!(%stream, subscription, "stream halted: {completed}");
                     let commands = commands::in_backticks(message);
                     log_commands!(Level::INFO, commands, %stream, subscription);
                 }

@@ -145,7 +145,7 @@ async fn running_delivery_halts_in_a_sibling_history() {
                 "the application is at 40 (stream 1, epoch 5), but the Writer has another history, \
                  and the fork point is unknown; if this is the right Writer, undo back to an OFFSET \
                  that both share (follow docs/guides/change-a-database.md), then run `pyramid sub \
-                 move s --stream a --from 1:5:40 --to 1:{sibling}:OFFSET --reason TEXT`"
+                 move s --stream a --from 1:5:40 --to 1:{sibling}:OFFSET`"
             )
         );
         assert_halted(&writer, &application).await;
@@ -223,7 +223,7 @@ async fn rejected_record_halts_until_a_position_is_stored() {
     let message = wait_for_state(&writer, "a", PushState::HaltedRejected).await;
     assert!(message.contains("offset 17: poison"), "{message}");
     assert!(
-        message.contains("`pyramid sub skip s --stream a --offset 17 --reason TEXT`"),
+        message.contains("`pyramid sub skip s --stream a --offset 17`"),
         "{message}"
     );
     assert_eq!(

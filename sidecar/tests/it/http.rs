@@ -174,7 +174,7 @@ async fn skip_is_suggested_if_a_record_breaks_the_connection() {
         .message;
     assert!(message.contains("closed the connection"), "{message}");
     assert!(
-        message.ends_with("--offset 0 --reason TEXT`, with --to for a range"),
+        message.ends_with("--offset 0`, with --to for a range"),
         "{message}"
     );
 }

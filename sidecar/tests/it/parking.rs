@@ -87,7 +87,7 @@ async fn error_or_timeout_parks_nothing() {
         writer.change_assignment("s", |assignment| assignment.push_timeout_ms = 100);
         let (application, _pusher) = start_with_fault(&writer, fault).await;
         let report = wait_for_message(&writer, "record at offset 0: ").await;
-        let skip = "run `pyramid sub skip s --stream a --offset 0 --park --reason TEXT`, with \
+        let skip = "run `pyramid sub skip s --stream a --offset 0 --park`, with \
                     --to for a range";
         assert!(
             report.record_fails && report.message.ends_with(skip),

@@ -454,7 +454,7 @@ async fn no_shard_enters_the_new_epoch_until_all_are_moved() {
     let advice = "affected shards: 1, 2, 3; these offsets now hold other records, so undo the lost \
                   records from your own data, or else replay the stream or restore a backup (follow \
                   docs/guides/change-a-database.md), then run `pyramid sub move s \
-                  --stream a --from 1:1:24 --through 24 --to 1:2:16 --reason TEXT`";
+                  --stream a --from 1:1:24 --through 24 --to 1:2:16`";
     for cursor in SHARDS {
         wait_for_halt(&writer, cursor, PushState::HaltedEpochChanged, advice).await;
     }

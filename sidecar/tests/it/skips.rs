@@ -212,7 +212,7 @@ async fn skip_is_suggested_from_the_second_crash_on_a_record() {
         );
         let has_command = report
             .message
-            .ends_with("--offset 40 --reason TEXT`, with --to for a range");
+            .ends_with("--offset 40`, with --to for a range");
         assert_eq!(
             [report.record_fails, has_command],
             [is_suggested; 2],

@@ -14,6 +14,7 @@ use pyramid_crds::writer::DeletionPolicy;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::bootstrap::{Bootstrap, other_streams};
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_telemetry::commands::Command;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -98,8 +99,9 @@ pub(super) async fn unavailable_reason(
     let stream = get(cluster, namespace, local_name).await?;
     Ok(match stream.as_ref().map(readiness) {
         None => format!(
-            "stream {local_name} not found in namespace {namespace}; create it with `pyramid \
-             stream create {name}`, or list streams with `pyramid stream ls`"
+            "stream {local_name} not found in namespace {namespace}; create it with {}, or list \
+             streams with `pyramid stream ls`",
+            Command::new("stream create", name.as_str())
         ),
         Some(StreamReadiness::NotReady(cause)) => format!(
             "stream {namespace}/{local_name} is not ready: {cause}; run `pyramid install-check` to \

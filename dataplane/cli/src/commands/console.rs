@@ -37,6 +37,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use pyramid_protocol::pb::v1::Reason;
 use pyramid_runtime::{Entropy, SystemEntropy};
+use pyramid_telemetry::commands::complete;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -49,6 +50,7 @@ pub(crate) use self::monitor::Source;
 use self::signature::Signer;
 use crate::backend::{Backend, BackendArgs};
 use crate::connection::ChunkArgs;
+use crate::exit::MissingRoleError;
 use crate::output::{Output, ignore_closed};
 use crate::signals::ShutdownSignal;
 
@@ -349,7 +351,10 @@ impl RefusedError {
 fn or_error(result: anyhow::Result<Value>) -> Value {
     result.unwrap_or_else(|error| match error.downcast_ref::<RefusedError>() {
         Some(refused) => json!(refused),
-        None => json!({ "error": format!("{error:#}") }),
+        None => json!({
+            "error": complete(&format!("{error:#}")),
+            "is_missing_role": error.is::<MissingRoleError>(),
+        }),
     })
 }
 

@@ -58,5 +58,5 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let text = format!(
         "discarded epoch {epoch}; `pyramid verify` lists its records until they are deleted"
     );
-    output.print(&text, &json!({ "discarded_epoch": epoch }))
+    output.advise([text], [json!({ "discarded_epoch": epoch })])
 }

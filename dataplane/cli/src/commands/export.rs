@@ -205,6 +205,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         from_offset.is_none() || epoch.is_some(),
         UsageError("in the bucket, --from needs --epoch".to_owned())
     );
+    backend.remember();
     let data_dir = backend.data_dir();
     let bucket = bucket.with_recorded_flags(data_dir)?.open(data_dir).await?;
     if let Some((epoch, from)) = epoch.zip(from_offset) {
@@ -323,7 +324,7 @@ async fn export(
             printer.warning(loss.to_string())?;
         }
     }
-    for warning in report.warnings.iter().filter(|it| it.concerns_erasures()) {
+    for warning in report.warnings.iter().filter(|it| it.concerns_erasures) {
         if warning.stream.as_deref().is_none_or(|it| it == name) {
             printer.warning(warning.message.clone())?;
         }

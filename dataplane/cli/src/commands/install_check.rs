@@ -23,6 +23,7 @@ use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::{Writer, annotation, dry_run, writer};
 use pyramid_protocol::bootstrap::CONFIG_MAP;
 use pyramid_runtime::duration;
+use pyramid_telemetry::commands::{complete, complete_command};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -151,7 +152,9 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     } = &checker;
     let failed = Cell::new(0_u64);
     let mut report = |findings: Vec<CheckFinding>| -> anyhow::Result<()> {
-        for finding in findings {
+        for mut finding in findings {
+            finding.message = complete(&finding.message);
+            finding.fix = finding.fix.as_deref().map(complete_command);
             failed.set(failed.get() + u64::from(finding.state == CheckStatus::Failed));
             ignore_closed(match output.format() {
                 OutputFormat::Text => finding.to_text().iter().try_for_each(|it| output.line(it)),
@@ -350,7 +353,7 @@ impl InstallChecker {
             .remove(annotation::ROOT_STATUS)?;
         let fix = format!("kubectl edit secret {CA_SECRET} --namespace {system}");
         status
-            .starts_with("Refused: ")
+            .starts_with(annotation::ROOT_REFUSED)
             .then(|| CheckFinding::failed(CHECK_NAME, status, fix))
     }
 

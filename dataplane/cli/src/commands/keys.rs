@@ -14,6 +14,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_runtime::{Entropy, SystemEntropy};
 use pyramid_storage::Keks;
 use pyramid_storage::keys::FINGERPRINT_LEN;
+use pyramid_telemetry::commands;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -21,9 +22,8 @@ use crate::admin::{AdminConnection, CallerIdentity};
 use crate::backend::{Backend, BackendArgs, ObjectArgs, no_cluster_error};
 use crate::cluster::Cluster;
 use crate::files::{InputFile, KeyFile};
-use crate::output::{
-    Output, confirm, format_table, format_time, pluralize, print_notice, shell_quote,
-};
+use crate::offer;
+use crate::output::{Output, confirm, format_table, format_time, pluralize, print_notice};
 use crate::{connection, dev_dir, git_ignore};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -185,29 +185,26 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         }
         Command::Create(CreateArgs { new_file, kek_file }) => {
             let connection = backend.require_writer(alternative)?;
-            let install = install_command(&new_file, kek_file.as_deref());
+            connection.remember();
+            if kek_file.is_none() {
+                offer::remember_data_dir(connection.data_dir());
+            }
+            offer::remember([("--kek-file", kek_file.as_deref().map(offer::absolute))]);
+            let install = commands::Command::new("keys install", &offer::absolute(&new_file));
             let kek_file = kek_file.unwrap_or_else(|| connection.data_dir().join("kek"));
             let id = create_file(&kek_file, &new_file)?;
             git_ignore::exclude_file(&new_file);
             let path = new_file.display();
-            output.print(
-                &format!("created key {id} in {path}; back up this file, and then run `{install}`"),
-                &json!({ "id": id, "kek_file": path.to_string() }),
+            output.advise(
+                [format!(
+                    "created key {id} in {path}; back up this file, and then run {install}"
+                )],
+                [json!({ "id": id, "kek_file": path.to_string() })],
             )
         }
         Command::Install(args) => install(args, backend.require_writer(alternative)?, output).await,
         Command::EndWindow(args) => end_window(args, backend, output).await,
     }
-}
-
-fn install_command(new_file: &Path, kek_file: Option<&Path>) -> String {
-    let quote = |path: &Path| shell_quote(&path.to_string_lossy()).into_owned();
-    let flag = kek_file.map(|path| format!(" --kek-file {}", quote(path)));
-    format!(
-        "pyramid keys install {}{}",
-        quote(new_file),
-        flag.unwrap_or_default()
-    )
 }
 
 async fn status(mut source: KeySource, output: &mut Output) -> anyhow::Result<()> {
@@ -234,7 +231,7 @@ async fn status(mut source: KeySource, output: &mut Output) -> anyhow::Result<()
     let notes = notes
         .chain(progress)
         .chain(keys.iter().filter_map(needed_until));
-    output.print_all(lines.into_iter().chain(notes), keys.iter().map(to_json))
+    output.advise(lines.into_iter().chain(notes), keys.iter().map(to_json))
 }
 
 async fn install(
@@ -263,7 +260,7 @@ async fn install(
     let keys = wait(&mut source, &installed, |keys| pending_step(&id, keys)).await?;
     let mut parts = vec![installed, "it protects all new records".to_owned()];
     parts.extend(keys.iter().filter_map(needed_until));
-    output.print(&parts.join("; "), &json)
+    output.advise([parts.join("; ")], [json])
 }
 
 async fn end_window(
@@ -298,7 +295,7 @@ async fn end_window(
     // A key that was added while an older one was retiring may have missed this end.
     let active = keys.iter().find(|key| key.active);
     parts.extend(active.map(|key| format!("key {} stays in use", key.id)));
-    output.print(&parts.join("; "), &json!({ "unused_keys": unused }))
+    output.advise([parts.join("; ")], [json!({ "unused_keys": unused })])
 }
 
 /// Checks that the rotation has started, because an end of the window does not cover a later one.
@@ -599,16 +596,6 @@ mod tests {
             let allowed = [false, true].map(|flag| check_rotation(&keys, flag).is_ok());
             assert_eq!(allowed, expected, "{keys:?}");
         }
-    }
-
-    #[test]
-    fn install_command_repeats_the_key_file() {
-        let command = |kek_file| install_command(Path::new("new"), kek_file);
-        assert_eq!(command(None), "pyramid keys install new");
-        assert_eq!(
-            command(Some(Path::new("a b"))),
-            "pyramid keys install new --kek-file 'a b'"
-        );
     }
 
     #[test]

@@ -13,9 +13,10 @@ use pyramid_runtime::create_directory;
 use pyramid_storage::Keks;
 use pyramid_storage::object_store::Error as StoreError;
 use pyramid_storage::probe::{ProbeError, ProbeTrigger};
+use pyramid_telemetry::commands;
 use pyramid_wal::disk::RealDisk;
 use pyramid_wal::{self as wal, WalIdentity};
-use pyramid_writer::config::{ObjectArgs, SEGMENT_BYTES, parse_segment_bytes};
+use pyramid_writer::config::{SEGMENT_BYTES, parse_segment_bytes};
 use pyramid_writer::log::data_dir::{DataDir, DataDirState};
 use pyramid_writer::recover::{Error, Options, Recovery, RecoveryReport};
 use serde_json::Value;
@@ -26,7 +27,8 @@ use crate::bucket::{
 use crate::dev_dir::{self, DATA_DIR, store};
 use crate::exit::ProblemsError;
 use crate::files::{InputFile, KeyFile};
-use crate::output::{Output, ignore_closed, shell_quote};
+use crate::offer;
+use crate::output::{Output, ignore_closed};
 use crate::recovery_report::print_report;
 
 #[derive(Debug, clap::Args)]
@@ -101,6 +103,9 @@ pub(crate) struct Args {
 /// Runs or plans the recovery and returns the exit code. After an error, nothing has been
 /// recovered.
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
+    if !args.dry_run {
+        offer::remember_data_dir(&args.data_dir);
+    }
     let args = Args {
         bucket: args.bucket.clone().with_recorded_flags(&args.data_dir)?,
         ..args
@@ -226,7 +231,7 @@ fn refusal(report: &RecoveryReport) -> anyhow::Error {
 
 /// Prints a line beside the report, unless the output is JSON.
 fn print_remark(line: &str, output: &mut Output) -> anyhow::Result<()> {
-    ignore_closed(output.print_all([line], None::<Value>))
+    ignore_closed(output.advise([line], None::<Value>))
 }
 
 fn explain_probe_error(error: ProbeError) -> anyhow::Error {
@@ -278,50 +283,12 @@ fn install_key(from: &InputFile, to: &Path, key_file: &KeyFile) -> anyhow::Resul
 
 /// Returns the command that starts the recovered Writer.
 fn next_command(args: &Args) -> String {
-    let Args {
-        data_dir,
-        bucket: BucketArgs {
-            object_store,
-            objects,
-            ..
-        },
-        segment_bytes,
-        ..
-    } = args;
-    let ObjectArgs {
-        store_prefix,
-        store_endpoint,
-        store_region,
-        store_ca,
-        store_credentials,
-    } = objects;
-    let path = |path: &Path| path.display().to_string();
-    let flags = [
-        (
-            "--data-dir",
-            Some(path(data_dir)).filter(|_| data_dir != Path::new(DATA_DIR)),
-        ),
-        ("--object-store", object_store.clone()),
-        (
-            "--store-prefix",
-            Some(store_prefix.clone()).filter(|prefix| !prefix.is_empty()),
-        ),
-        ("--store-endpoint", store_endpoint.clone()),
-        ("--store-region", store_region.clone()),
-        ("--store-ca", store_ca.as_deref().map(path)),
-        (
-            "--store-credentials",
-            store_credentials.as_deref().map(path),
-        ),
-        (
-            "--segment-bytes",
-            (*segment_bytes != SEGMENT_BYTES).then(|| segment_bytes.to_string()),
-        ),
-    ];
-    let arguments = flags.iter().filter_map(|(flag, value)| {
-        value
-            .as_ref()
-            .map(|value| format!(" {flag} {}", shell_quote(value)))
-    });
-    format!("pyramid dev{}", arguments.collect::<String>())
+    let segment_bytes = Some(args.segment_bytes).filter(|it| *it != SEGMENT_BYTES);
+    let options = [("--data-dir", Some(offer::absolute(&args.data_dir)))]
+        .into_iter()
+        .chain(args.bucket.store_options())
+        .chain([("--segment-bytes", segment_bytes.map(|it| it.to_string()))]);
+    let words = options.filter_map(|(flag, value)| Some(commands::option(flag, &value?)));
+    let words: Vec<_> = words.flatten().collect();
+    commands::complete_command(&format!("pyramid dev {}", words.join(" ")))
 }

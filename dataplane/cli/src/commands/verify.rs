@@ -81,6 +81,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     let end_ms_min = args
         .max_staleness
         .map(|it| SystemClock.wall_ms().saturating_sub(millis(it)));
+    args.backend.remember();
     let data_dir = args.backend.data_dir();
     let bucket = args.bucket.with_recorded_flags(data_dir)?;
     let bucket = bucket.open(data_dir).await?;
@@ -120,7 +121,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<u8> {
     })
     .await?;
     let json = to_json(&report, &verified, cluster_id);
-    ignore_closed(output.print_all(to_text(&report, &verified, cluster_id), [json]))?;
+    ignore_closed(output.advise(to_text(&report, &verified, cluster_id), [json]))?;
     Ok(if verified.findings.is_empty() {
         0
     } else {

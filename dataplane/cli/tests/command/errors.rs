@@ -153,8 +153,9 @@ fn stale_kubeconfig_is_named_with_the_alternatives() {
 #[test]
 fn missing_stream_suggests_stream_create() {
     let dev = DevProcess::start();
-    let hint = "; create the stream with `pyramid stream create orders`, or grant access with \
-         `pyramid stream grant`\n";
+    let create = dev.offer("stream create orders");
+    let hint =
+        format!("; create the stream with {create}, or grant access with `pyramid stream grant`\n");
     for arguments in [
         &["info", "orders"][..],
         &["append", "orders", "tea"],
@@ -169,11 +170,13 @@ fn missing_stream_suggests_stream_create() {
             error.starts_with("error: stream \"orders\" does not exist"),
             "{arguments:?}: {error}"
         );
-        assert!(error.ends_with(hint), "{arguments:?}: {error}");
+        assert!(error.ends_with(&hint), "{arguments:?}: {error}");
     }
     // The Admin service sees every stream, so it can be more specific.
-    let expected = "error: stream orders not found; create it with `pyramid stream create \
-                    orders`, or list streams with `pyramid stream ls`\n";
+    let list = dev.offer("stream ls");
+    let expected = format!(
+        "error: stream orders not found; create it with {create}, or list streams with {list}\n"
+    );
     for arguments in [&["rm", "orders", "--yes"][..], &["permissions", "orders"]] {
         let mut command = dev.command(["stream"]);
         assert_eq!(

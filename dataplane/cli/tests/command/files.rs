@@ -54,7 +54,7 @@ fn each_encoding<'a>(dev: &'a DevProcess, text: &str) -> impl Iterator<Item = us
 /// Seals `orders`, and returns the paths of its chunk and its key object.
 fn ship(dev: &DevProcess) -> [String; 2] {
     dev.run(["stream", "seal", "orders"]).ok();
-    ["pyc", "pyk"].map(|suffix| {
+    ["chunk", "pyk"].map(|suffix| {
         let object = wait_until("the object", || dev.objects(suffix).pop());
         object.display().to_string()
     })
@@ -233,6 +233,26 @@ fn key_files_are_decoded() {
 }
 
 #[test]
+fn writer_and_clients_decode_their_keys_and_certificates() {
+    let mut dev = DevProcess::start().with_orders(&["tea"]);
+    let kek_file = dev.data_dir().join("kek");
+    let copy = dev.dir.path().join("user");
+    fs::create_dir(&copy).unwrap();
+    let keys = encodings(&fs::read_to_string(&kek_file).unwrap());
+    for (number, key) in keys.into_iter().enumerate() {
+        dev.signal(Signal::SIGINT);
+        fs::write(&kek_file, key).unwrap();
+        dev.restart();
+        for name in ["tls.key", "tls.crt", "ca.crt"] {
+            let text = fs::read_to_string(dev.data_dir().join("tls/user").join(name)).unwrap();
+            fs::write(copy.join(name), &encodings(&text)[number]).unwrap();
+        }
+        let read = sh(&dev, "pyramid stream read orders --tls user");
+        assert_eq!(read.ok(), "tea\n", "{number}");
+    }
+}
+
+#[test]
 fn kubeconfigs_are_decoded() {
     let dev = DevProcess::start();
     for _ in each_encoding(&dev, "current-context: zoë\nkind: Config\n") {
@@ -268,6 +288,9 @@ fn manifests_are_decoded() {
 fn endless_input_is_refused_within_little_memory() {
     let dev = DevProcess::start().with_orders(&["tea"]);
     let [chunk, _] = ship(&dev);
+    let link =
+        "mkdir endless; for f in tls.key tls.crt ca.crt; do ln -s /dev/zero endless/$f; done";
+    sh(&dev, link).ok();
     let one_line = "tr '\\0' x < /dev/zero";
     let long_lines = format!("yes {}", "k".repeat(1000));
     let cursor = format!(
@@ -279,7 +302,7 @@ fn endless_input_is_refused_within_little_memory() {
     let erase = "stream erase orders --reason test --yes";
     let text_limit = "limit of 67108864 bytes";
     let key_limit = "limit of 65536 bytes";
-    let cases: [(&str, &str, &str); 17] = [
+    let cases: [(&str, &str, &str); 19] = [
         (one_line, "stream append orders", "too long"),
         (one_line, "stream append orders --format jsonl", "too long"),
         (
@@ -321,6 +344,17 @@ fn endless_input_is_refused_within_little_memory() {
         (one_line, "verify --kek-file -", key_limit),
         (one_line, "keys create new --kek-file /dev/stdin", key_limit),
         (one_line, "keys install -", key_limit),
+        (
+            one_line,
+            "stream ls --tls endless",
+            "limit of 1048576 bytes",
+        ),
+        (
+            one_line,
+            "dev --data-dir other --object-store s3://orders --store-endpoint https://127.0.0.1:1 \
+             --store-ca /dev/stdin --listen 127.0.0.1:0 --admin-listen 127.0.0.1:0",
+            "limit of 4194304 bytes",
+        ),
     ];
     for (input, arguments, expected) in cases {
         // A cluster cannot be combined with a data directory.
@@ -330,7 +364,8 @@ fn endless_input_is_refused_within_little_memory() {
             ""
         };
         let script = format!("ulimit -d 786432; {unset} {input} | pyramid {arguments}");
-        let error = sh(&dev, &script).expect_failure(1);
+        let is_setting = arguments.contains("--store-ca");
+        let error = sh(&dev, &script).expect_failure(if is_setting { 78 } else { 1 });
         assert!(error.contains(expected), "{arguments}: {error}");
     }
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "tea\n");

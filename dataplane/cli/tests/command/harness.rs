@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
@@ -35,6 +36,8 @@ const LISTEN_VARIABLES: [&str; 3] = [
 /// Returns the `pyramid` command, isolated from the test's environment.
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pyramid"));
+    // Offered commands name the program as it was started.
+    command.arg0("pyramid");
     for (name, _) in std::env::vars_os() {
         // The tests themselves may be running in a pod.
         let name_text = name.to_string_lossy();
@@ -261,6 +264,12 @@ impl DevProcess {
     pub(crate) fn with_flags(mut self, flags: &[&str]) -> Self {
         self.flags = flags.iter().map(|&flag| flag.to_owned()).collect();
         self
+    }
+
+    /// Returns how a message offers these arguments for this instance.
+    pub(crate) fn offer(&self, arguments: &str) -> String {
+        let data_dir = self.data_dir();
+        format!("`pyramid {arguments} --data-dir {}`", data_dir.display())
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {

@@ -263,14 +263,14 @@ fn grant_applies_immediately_to_one_permission() {
     );
     let append = ["stream", "append", "orders", "coffee", "--tls", &reports];
     let error = dev.run(append).expect_failure(1);
-    assert!(
-        error.contains("lacks the append permission")
-            && error.contains("stream grant orders --append NAME`"),
-        "{error}"
-    );
+    let (identity, _) = error.split_once(" lacks the append permission").unwrap();
+    let (_, identity) = identity.rsplit_once(' ').unwrap();
+    let grant = dev.offer(&format!("stream grant orders --append {identity}"));
+    assert!(error.contains(&grant), "{error}");
     let mut erase = dev.command(["stream", "erase", "orders", "--offset=0", "--yes"]);
     let error = run(erase.args(["--reason=test", "--tls", &reports])).expect_failure(1);
-    assert!(error.contains("grant orders --erase NAME`"), "{error}");
+    let grant = dev.offer(&format!("stream grant orders --erase {identity}"));
+    assert!(error.contains(&grant), "{error}");
     dev.run(["stream", "grant", "orders", "--append", "reports"])
         .ok();
     dev.run(append).ok();

@@ -103,7 +103,13 @@ fn steps_after_a_recovery_stay_open_until_they_are_done() {
     let recover = ["recover", "--take-over", "--object-store", &objects];
     let paths = ["--data-dir", path_str(&new), "--kek-file", path_str(&key)];
     let printed = run(old.command(recover).args(paths)).ok();
-    assert!(printed.contains("`pyramid verify --after-recovery`"));
+    let flags = format!(
+        "--data-dir {} --object-store {objects} --kek-file {}",
+        new.display(),
+        key.display()
+    );
+    let verify = format!("`pyramid verify --after-recovery {flags}`");
+    assert!(printed.contains(&verify), "{printed}");
     let unknown = "consumers=UNKNOWN producers=OPEN old_writer=UNKNOWN abandoned_records=UNKNOWN";
     assert_eq!(steps_left(&old), (Some(3), unknown.to_owned()));
 
@@ -112,8 +118,8 @@ fn steps_after_a_recovery_stay_open_until_they_are_done() {
     let handed_in = "consumers=UNKNOWN producers=OPEN old_writer=DONE abandoned_records=OPEN";
     assert_eq!(steps_left(&old), (Some(3), handed_in.to_owned()));
     let printed = old.run(["verify", "--after-recovery"]).stdout;
-    let export = "`pyramid export orders --epoch 0 --from 1`";
-    assert!(printed.contains(export), "{printed}");
+    let export = old.offer("export orders --epoch 0 --from 1");
+    assert!(printed.contains(&export), "{printed}");
 }
 
 #[test]
@@ -241,8 +247,10 @@ fn documented_recovery_commands_work() {
         assert_eq!(dev.signal(Signal::SIGTERM), Some(0));
         let output = run_script(&dir, recover).ok();
         assert!(output.contains("would recover 1 stream of"), "{output}");
+        let data_dir = dir.canonicalize().unwrap().join(".pyramid");
+        let start = format!("pyramid dev --data-dir {}", data_dir.display());
         assert!(
-            output.ends_with("Or start a local Writer: pyramid dev\n"),
+            output.ends_with(&format!("Or start a local Writer: {start}\n")),
             "{output}"
         );
         dev.restart();
@@ -376,7 +384,10 @@ fn missing_chunk_leaves_no_hole() {
     assert!(!output.contains(advice), "{output}");
     for expected in [
         ".chunk is missing or damaged, so the recovery ends before it\n",
-        "\norders: offsets 0 to 1 (exclusive) are left out: `pyramid export orders --epoch 0 --from 0`",
+        &format!(
+            "\norders: offsets 0 to 1 (exclusive) are left out: {}",
+            dev.offer("export orders --epoch 0 --from 0")
+        ),
         "\nThe recovery ends at ",
     ] {
         assert!(output.contains(expected), "{output}");
@@ -564,7 +575,7 @@ fn gap_of_a_recovery_fails_a_drain() {
         "{again}"
     );
     assert!(
-        again.contains("`pyramid stream read orders --from N`"),
+        again.contains(&dev.offer("stream read orders --from N")),
         "{again}"
     );
     assert!(dev.run(["drain"]).ok().starts_with("drained: "));

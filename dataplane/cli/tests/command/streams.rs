@@ -704,9 +704,12 @@ fn stream_is_trimmed_and_removed() {
         trimmed.starts_with("trimmed orders to offset 2; older "),
         "{trimmed}"
     );
-    let undo = "will be deleted after the recovery window. Within the recovery window, `pyramid \
-                export --until TIME orders` gets the records back\n";
-    assert!(trimmed.ends_with(undo), "{trimmed}");
+    let undo = format!(
+        "will be deleted after the recovery window. Within the recovery window, {} gets the records \
+         back\n",
+        dev.offer("export orders --until TIME")
+    );
+    assert!(trimmed.ends_with(&undo), "{trimmed}");
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "c\n");
     let error = dev
         .run(["stream", "read", "orders", "--from", "1"])
@@ -739,7 +742,10 @@ fn stream_is_trimmed_and_removed() {
         "{removed}"
     );
     assert!(
-        removed.ends_with("--until TIME orders` gets the records back\n"),
+        removed.ends_with(&format!(
+            "{} gets the records back\n",
+            dev.offer("export orders --until TIME")
+        )),
         "{removed}"
     );
     assert_eq!(dev.run(["stream", "ls", "--output", "json"]).ok(), "");

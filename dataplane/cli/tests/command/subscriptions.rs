@@ -215,7 +215,7 @@ fn rejected_record_is_retried_after_a_fix() {
     application.database.lock().unwrap().rejected_prefix = "none";
     let printed = sub(&dev, "retry dev-orders").ok();
     assert!(
-        printed.ends_with("with `pyramid sub status dev-orders`.\n"),
+        printed.ends_with(&format!("with {}.\n", dev.offer("sub status dev-orders"))),
         "{printed}"
     );
     assert_eq!(application.values_at(3), ["tea", "bad\x1b[2J", "milk"]);
@@ -390,7 +390,10 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
     assert_eq!(status(&dev)["state"], "PAUSED");
     let printed = sub(&dev, "retry dev-orders").ok();
     assert!(
-        printed.contains("until you run `pyramid sub resume dev-orders`"),
+        printed.contains(&format!(
+            "until you run {}",
+            dev.offer("sub resume dev-orders")
+        )),
         "{printed}"
     );
 
@@ -446,7 +449,7 @@ fn pause_survives_a_restart_and_a_trim_needs_a_move() {
     assert!(
         moved
             .stdout
-            .ends_with(&format!("with `pyramid sub {unskip}`.\n")),
+            .ends_with(&format!("with {}.\n", dev.offer(&format!("sub {unskip}")))),
         "{moved:?}"
     );
     wait_until("the move is left over", || {
@@ -635,7 +638,10 @@ fn concurrent_changes_and_apply_keep_every_skip() {
     for command in ["rm", "status", "pause", "retry"] {
         assert_eq!(
             sub(&dev, &format!("{command} billing")).expect_failure(1),
-            "error: subscription billing not found; list subscriptions with `pyramid sub ls`\n"
+            format!(
+                "error: subscription billing not found; list subscriptions with {}\n",
+                dev.offer("sub ls")
+            )
         );
     }
     assert_eq!(dev.run(["stream", "read", "orders"]).ok(), "a\nb\nc\nd\n");

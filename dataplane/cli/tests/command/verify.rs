@@ -103,7 +103,10 @@ fn flipped_bit_is_reported_with_object_and_offsets() {
         format!("finding: {object} is missing or damaged, so offsets 2 to 4 (exclusive) of");
     assert!(outcome.stdout.contains(&named), "{}", outcome.stdout);
     assert!(
-        outcome.stdout.contains(" --from 2` so that"),
+        outcome.stdout.contains(&format!(
+            "{} so that",
+            dev.offer("stream read orders --from 2")
+        )),
         "{}",
         outcome.stdout
     );

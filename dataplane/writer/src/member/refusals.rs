@@ -6,7 +6,7 @@ use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_response};
 use pyramid_protocol::{SpiffeId, StreamId};
 use pyramid_state::{AppendOutcome, AppendRefusal, ControlRefusal, CursorRefusal, Tenant};
-use pyramid_telemetry::terminal::shell_quote;
+use pyramid_telemetry::commands::Command;
 use pyramid_wal::WalUsage;
 
 use crate::log::appender::AppenderFailure;
@@ -153,36 +153,38 @@ pub(crate) fn wrong_cursor(name: &str, value: &str) -> Refusal {
 
 /// Returns the refusal for a new cursor in a stream that has lost its cursors.
 pub(crate) fn cursors_lost(stream: &str, name: &str) -> Refusal {
-    let stream = shell_quote(stream);
+    let set = Command::new("stream cursor set", stream).operand(name);
+    let allow = Command::new("stream cursor allow-new", stream);
     Refusal::new(
         Reason::CursorsLost,
         format!(
             "the stream lost its cursors in a recovery, so starting again could repeat records; \
-             as one of its managers, run `pyramid stream cursor set {stream} {} VALUE`; use `pyramid \
-             stream cursor allow-new {stream}` only after all lost cursors are set",
-            shell_quote(name)
+             as one of its managers, add the cursor's value to {set}; use {allow} only after all \
+             lost cursors are set"
         ),
     )
 }
 
 /// Returns the refusal for a cursor that `identity` does not own.
 pub(crate) fn cursor_denied(stream: &str, name: &str, owner: &str, identity: &str) -> Refusal {
-    let quoted = shell_quote(name);
-    let arguments = format!("{} {quoted}", shell_quote(stream));
-    let command = format!("pyramid stream cursor set {arguments} --owner");
+    let give = |owner| {
+        let set = Command::new("stream cursor set", stream).operand(name);
+        set.option("--owner", owner)
+    };
     let remedy = if is_outbox_cursor(name) {
         // The stream's namespace cannot name an owner of another tenant. Any appender can move a
         // cursor without an owner, so only the outbox of a guest gets that remedy.
         let tenant = Tenant::of_identity(identity.parse::<SpiffeId>().ok().as_ref());
         let is_guest = tenant != Tenant::of_object(stream);
-        let new_owner = if is_guest { "''" } else { identity };
+        let give = give(if is_guest { "" } else { identity });
+        let remove = Command::new("stream cursor rm", stream).operand(name);
         format!(
             "have an appender of the stream's own namespace, or one of the stream's managers, run \
-             `{command} {new_owner}` if the owner has sent this outbox before, and otherwise \
-             `pyramid stream cursor rm {arguments}`"
+             {give} if the owner has sent this outbox before, and otherwise {remove}"
         )
     } else {
-        format!("use another name, or have one of the stream's managers run `{command} {identity}`")
+        let give = give(identity);
+        format!("use another name, or have one of the stream's managers run {give}")
     };
     let message = format!("cursor {name:?} belongs to {owner}; {remedy}");
     Refusal::new(Reason::Denied, message)

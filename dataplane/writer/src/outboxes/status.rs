@@ -6,7 +6,7 @@ use std::time::Duration;
 use pyramid_protocol::outbox::{COUNTED_ROWS_MAX, PAUSE_CURSOR, is_transient};
 use pyramid_protocol::pb::v1::{self as pb, OutboxCause, OutboxState};
 use pyramid_runtime::millis;
-use pyramid_telemetry::terminal::shell_quote;
+use pyramid_telemetry::commands::Command;
 
 use super::advice::{GUIDE, Pusher};
 
@@ -128,14 +128,8 @@ impl Outbox<'_> {
         format!("{rows} waiting for {}", format_age(age))
     }
 
-    fn removal(&self, cursor: &str) -> String {
-        let dashes = if self.stream.starts_with('-') {
-            "-- "
-        } else {
-            ""
-        };
-        let stream = shell_quote(self.stream);
-        format!("`pyramid stream cursor rm {dashes}{stream} {cursor}`")
+    fn removal(&self, cursor: &str) -> Command {
+        Command::new("stream cursor rm", self.stream).operand(cursor)
     }
 
     fn error_finding(&self) -> Option<Finding> {

@@ -339,6 +339,7 @@ fn undone_changes(state: &State, newest: &State) -> Vec<UndoneChange> {
                  left out"
             );
             warnings.push(UndoneChange {
+                concerns_erasures: false,
                 stream: Some(name.to_string()),
                 message,
             });
@@ -348,6 +349,7 @@ fn undone_changes(state: &State, newest: &State) -> Vec<UndoneChange> {
         if !grants(&stream.permissions).is_subset(&grants(&later.permissions)) {
             let message = format!("a revocation on stream {name} is undone: repeat it");
             warnings.push(UndoneChange {
+                concerns_erasures: false,
                 stream: Some(name.to_string()),
                 message,
             });
@@ -370,6 +372,7 @@ fn undone_changes(state: &State, newest: &State) -> Vec<UndoneChange> {
             let name = &subscription.name;
             let message = format!("a revocation on subscription {name} is undone: repeat it");
             warnings.push(UndoneChange {
+                concerns_erasures: false,
                 stream: None,
                 message,
             });
@@ -380,6 +383,7 @@ fn undone_changes(state: &State, newest: &State) -> Vec<UndoneChange> {
         warnings.insert(
             0,
             UndoneChange {
+                concerns_erasures: false,
                 stream: None,
                 message: text.to_owned(),
             },

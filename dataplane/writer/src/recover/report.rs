@@ -15,9 +15,6 @@ const SUMMARY_LOSSES_MAX: usize = 3;
 /// bucket.
 pub(super) const LEFT_OUT_MS_MAX: u64 = 60_000;
 
-/// The words that every warning about erasures has.
-const MAY_UNDO_ERASURES: &str = "may undo erasures";
-
 /// The result of a recovery. The log entries after the end of the archive were lost with the
 /// volumes, and the bucket does not show how many there were.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -363,24 +360,21 @@ pub struct UndoneChange {
     pub stream: Option<String>,
     /// What is undone, and what to do about it.
     pub message: String,
+    /// Whether erased records may be readable again.
+    pub concerns_erasures: bool,
 }
 
 impl UndoneChange {
     pub(super) fn erasures(stream: Option<&str>, cause: &str, which: &str) -> Self {
         Self {
             stream: stream.map(str::to_owned),
-            message: format!("{cause} {MAY_UNDO_ERASURES}: repeat {which}"),
+            message: format!("{cause} may undo erasures: repeat {which}"),
+            concerns_erasures: true,
         }
     }
 
     pub(super) fn later_erasures(stream: Option<&str>, cause: &str) -> Self {
         Self::erasures(stream, cause, "those since the recovered time")
-    }
-
-    /// Returns whether erased records may be readable again.
-    #[must_use]
-    pub fn concerns_erasures(&self) -> bool {
-        self.message.contains(MAY_UNDO_ERASURES)
     }
 }
 

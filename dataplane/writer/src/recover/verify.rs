@@ -15,6 +15,7 @@ use pyramid_protocol::pb::stored::v1::ChunkRef;
 use pyramid_state::{State, Stream};
 use pyramid_storage::ObjectKey;
 use pyramid_storage::key_object::OpenError;
+use pyramid_telemetry::commands::Command;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
@@ -98,11 +99,13 @@ impl Finding {
     /// know of the loss yet, and only a known loss can be accepted.
     fn lost(key: Option<&ObjectKey>, stream: &str, from: u64, to: u64) -> Self {
         let object = key.map_or("a chunk", ObjectKey::as_str);
+        let read = Command::new("stream read", stream).option("--from", from);
+        let accept = Command::new("stream accept-loss", stream);
         let stream = pyramid_telemetry::terminal::shell_quote(stream);
         let message = format!(
             "{object} is missing or damaged, so offsets {from} to {to} (exclusive) of {stream} \
-             cannot be read: restore it, or run `pyramid stream read {stream} --from {from}` \
-             so that the Writer notices, and then `pyramid stream accept-loss {stream}`"
+             cannot be read: restore it, or run {read} so that the Writer notices, and then \
+             {accept}"
         );
         Self {
             object: key.cloned(),

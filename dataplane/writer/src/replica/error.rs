@@ -72,8 +72,9 @@ impl Error {
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         let code = match self {
-            Self::Settings { .. }
-            | Self::Log(wal::FatalError::BudgetExhausted { .. }) => ExitCode::Settings,
+            Self::Settings { .. } | Self::Log(wal::FatalError::BudgetExhausted { .. }) => {
+                ExitCode::Settings
+            }
             Self::DataDir(error) => match error {
                 data_dir::Error::Locked => ExitCode::Locked,
                 data_dir::Error::Io { .. } | data_dir::Error::NoSpace { .. } => ExitCode::Io,

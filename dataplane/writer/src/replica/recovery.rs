@@ -268,7 +268,7 @@ fn summary(report: &RecoveryReport) -> pb::Recovery {
             .or_default()
             .push(records.note());
     }
-    for warning in report.warnings.iter().filter(|it| it.concerns_erasures()) {
+    for warning in report.warnings.iter().filter(|it| it.concerns_erasures) {
         let stream = warning.stream.as_deref().unwrap_or(ALL_STREAMS);
         losses
             .entry(stream)
@@ -366,6 +366,7 @@ mod tests {
         let report = RecoveryReport {
             losses: vec![Loss::ArchiveEndsEarly; 20],
             warnings: vec![UndoneChange {
+                concerns_erasures: true,
                 stream: None,
                 message: message.to_owned(),
             }],

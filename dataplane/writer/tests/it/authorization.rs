@@ -395,7 +395,12 @@ async fn reader_may_not_append_or_manage() {
     ];
     for (refused, right) in refused.iter().zip(["append", "append", "manage", "manage"]) {
         let text = format!("{TENANT_A} lacks the {right} permission on stream \"a\"");
-        assert_eq!(*refused, Refusal::new(Reason::Denied, text));
+        let missing = pb::refusal::Detail::MissingPermission(Box::new(pb::MissingPermission {
+            identity: TENANT_A.to_owned(),
+            permission: right.to_owned(),
+        }));
+        let expected = Refusal::new(Reason::Denied, text).with_detail(missing);
+        assert_eq!(*refused, expected);
     }
     assert_eq!(read_reason(&mut a, read("a", 0)).await, Reason::Unspecified);
 

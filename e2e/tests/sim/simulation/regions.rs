@@ -38,7 +38,7 @@ use pyramid_protocol::pb::v1::{DeliveryMode, Position, SetDrainedRequest, Skip};
 use pyramid_runtime::Clock as _;
 use pyramid_state::State;
 use pyramid_storage::{MemoryStore, ObjectKey};
-use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport, UndoneChange};
+use pyramid_writer::recover::{Error, Loss, Options, RecoveryReport};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -695,7 +695,7 @@ impl RegionSimulation {
         let mut indexes = vec![0..=u64::MAX];
         if may_lag {
             indexes[0] = 0..=report.index.context("no log index is reported")?;
-            if !report.warnings.iter().any(UndoneChange::concerns_erasures) {
+            if !report.warnings.iter().any(|it| it.concerns_erasures) {
                 indexes.extend(copied.into_values());
             }
         }

@@ -10,6 +10,7 @@ use pyramid_crds::subscription::{Divergence, STATUS_STREAMS_MAX, StreamLag, Subs
 use pyramid_protocol::pb::v1::{self as pb, PushState};
 use pyramid_protocol::shard::cursor_name;
 use pyramid_runtime::text::truncate;
+use pyramid_telemetry::commands;
 use serde_json::{Value, json};
 
 use crate::controllers::status::DesiredCondition;
@@ -232,8 +233,17 @@ fn stream_lag(progress: &pb::StreamProgress) -> Option<StreamLag> {
         lag_seconds: progress.lag_ms.map(to_seconds),
         pod: unless_empty(as_name(&progress.pod)),
         state: state.map(|state| state.name().to_owned()),
-        message: unless_empty(truncate(&report.message, REMOTE_TEXT_BYTES_MAX)),
+        message: unless_empty(&message(report)),
     })
+}
+
+/// Returns a pusher's message, with commands that select the cluster if the status has room for that.
+fn message(report: &pb::StreamReport) -> String {
+    let completed = commands::complete_with(&report.message, commands::add_namespace);
+    if completed.len() <= REMOTE_TEXT_BYTES_MAX {
+        return completed;
+    }
+    truncate(&report.message, REMOTE_TEXT_BYTES_MAX).to_owned()
 }
 
 fn divergence(divergence: &pb::Divergence) -> Option<Divergence> {
@@ -340,7 +350,7 @@ fn failure(stats: &pb::SubscriptionStats) -> Option<Verdict> {
         let text = "The Writer reports a failing Stream without details";
         return Some((False, reasons::RETRYING, text.to_owned()));
     };
-    let message = truncate(&report.message, REMOTE_TEXT_BYTES_MAX);
+    let message = message(report);
     let cursor = cursor_name(as_name(&report.stream), report.shard);
     let subject = format!("Stream {cursor} in pod {}", as_name(pod));
     Some(if is_halt(report.state()) {

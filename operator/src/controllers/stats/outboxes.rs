@@ -10,6 +10,7 @@ use pyramid_crds::Stream;
 use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
 use pyramid_crds::condition::{find, reasons, types};
 use pyramid_protocol::pb::v1::OutboxState;
+use pyramid_telemetry::commands;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::coop::consume_budget;
@@ -87,7 +88,8 @@ fn describe(outbox: &OutboxSummary) -> OutboxView {
         OutboxState::RowsUnknown | OutboxState::Unspecified => (Unknown, reasons::ROWS_UNKNOWN),
         OutboxState::Sending => (True, reasons::AS_EXPECTED),
     };
-    let text = format!("Outbox: {}. {}", outbox.summary, outbox.message);
+    let advice = commands::complete_with(&outbox.message, commands::add_namespace);
+    let text = format!("Outbox: {}. {advice}", outbox.summary);
     let condition = DesiredCondition::new(types::OUTBOX_SENDING, status, reason, text.trim_end());
     (outbox.summary.clone(), condition)
 }

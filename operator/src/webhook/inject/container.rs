@@ -28,7 +28,7 @@ const HEADERS_VOLUME: &str = "pyramid-headers";
 const HEADERS_DIR: &str = "/var/run/pyramid/headers";
 /// The URL and the CA of the outbox's database, if the Pod has an outbox.
 const OUTBOX_VOLUME: &str = "pyramid-outbox";
-const OUTBOX_DIR: &str = "/var/run/pyramid/outbox";
+const OUTBOX_DIR: &str = pyramid_protocol::outbox::POD_SECRET_DIRECTORY;
 /// The names of the injected volumes.
 pub(super) const VOLUMES: [&str; 6] = [
     BOOTSTRAP_VOLUME,

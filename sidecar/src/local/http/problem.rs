@@ -67,7 +67,10 @@ impl Problem {
                 Some(("wait_for", json!(token(at.stream_id, at.epoch, at.offset))))
             }
             Some(Detail::CursorValue(value)) => Some(("cursor_value", cursor_json(value))),
-            Some(Detail::NewStreamId(_) | Detail::LeaderAddress(_)) | None => None,
+            Some(
+                Detail::NewStreamId(_) | Detail::LeaderAddress(_) | Detail::MissingPermission(_),
+            )
+            | None => None,
         };
         if let Some(((name, value), fields)) = detail.zip(problem.as_object_mut()) {
             fields.insert(name.to_owned(), value);

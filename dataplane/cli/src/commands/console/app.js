@@ -48,7 +48,7 @@ function overview(_, signal) {
   ]);
   return [h("h1", "Overview"), live(signal, async () => {
     const [{ error, writer, subscriptions, problems: ofWriter }, streams] = await Promise.all([status(signal), totals()]);
-    if (error) return unavailable("The overview", error);
+    if (error) return unavailable("The overview", { error });
     const all = subscriptions.error ? [] : worstFirst(subscriptions);
     const archiveSeconds = streams.recovery_point_ms ? (Date.now() - streams.recovery_point_ms) / 1000 : 0;
     const shares = (writer.tenants ?? []).filter((it) => it.used_percent > 0).toSorted((a, b) => b.used_percent - a.used_percent);
@@ -61,8 +61,8 @@ function overview(_, signal) {
       moreProblems(all.filter(hasProblem).length, "subscription"),
       streams.age_ms > LIST_AGE_MS_MAX && card("warn", "The list of streams is outdated"),
       streams.notes?.length && card("warn", "Some streams are not shown", streams.notes.map((it) => h("p", prose(it)))),
-      subscriptions.error && unavailable("The subscriptions", subscriptions.error),
-      streams.error && unavailable("The streams", streams.error),
+      subscriptions.error && unavailable("The subscriptions", subscriptions),
+      streams.error && unavailable("The streams", streams),
     ].flat().filter(Boolean).toSorted((a, b) => b.matches(".bad") - a.matches(".bad"));
     const known = (value) => (streams.error || streams.age_ms > LIST_AGE_MS_MAX || (!streams.count && streams.notes.length) ? "unknown" : value);
     return [
@@ -115,7 +115,7 @@ function streams(query, signal) {
   ];
   const list = (signal, page) => live(signal, async () => {
     const [found, { subscriptions }] = await Promise.all([api("streams", { search: query.search, sort: query.sort, page }, signal), status(signal)]);
-    if (found.error) return unavailable("The streams", found.error);
+    if (found.error) return unavailable("The streams", found);
     const notes = found.notes.map((it) => h("p.muted", prose(it)));
     if (!found.count) return h("section.card", h("p", "There is no stream that you may see. Create one:"), command("stream create", ["orders"]), notes);
     if (!found.matches) return h("section.card", h("p", `None of the ${count(found.count, "stream")} has this in its name.`));
@@ -212,7 +212,7 @@ function subscriptions({ name }, signal) {
   const measureRate = rateMeter(ACCEPT_WINDOW_MS);
   return [h("h1", "Subscriptions"), live(signal, async () => {
     const { subscriptions } = await status(signal);
-    if (subscriptions.error) return unavailable("The subscriptions", subscriptions.error);
+    if (subscriptions.error) return unavailable("The subscriptions", subscriptions);
     const all = worstFirst(subscriptions).filter((it) => name == null || it.name === name);
     if (!all.length) return h("section.card", h("p", name ? `There is no subscription named ${name}.` : prose("There is no subscription yet. Create a Subscription, or start `pyramid dev` with `--subscribe`.")));
     if (name != null) return subscriptionCard(all[0], measureRate, signal);

@@ -67,7 +67,7 @@ export function manualPage({ page, section }, signal) {
   run(async () => {
     // The status lists the pages that can be linked.
     const [{ markdown, error }] = await Promise.all([api("manual", { page }, signal), status(signal)]);
-    element.replaceChildren(error ? unavailable("The page", error) : h("section.card.manual", h("p.muted", page), blocks(markdown, page)));
+    element.replaceChildren(error ? unavailable("The page", { error }) : h("section.card.manual", h("p.muted", page), blocks(markdown, page)));
     [...element.querySelectorAll("[data-section]")].find((it) => it.dataset.section === section)?.scrollIntoView();
   });
   return [h("h1", "Manual"), element];

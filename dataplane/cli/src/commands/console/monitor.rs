@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use pyramid_protocol::StreamName;
@@ -58,7 +58,7 @@ pub(super) struct Monitor {
     status_wanted: Notify,
     streams_wanted: Notify,
     status: watch::Sender<Option<Value>>,
-    streams: watch::Sender<Option<Result<Arc<StreamList>, String>>>,
+    streams: watch::Sender<Option<Result<Arc<StreamList>, Value>>>,
     open_streams: Mutex<HashMap<StreamName, Arc<StreamAccess>>>,
 }
 
@@ -250,7 +250,7 @@ impl Monitor {
             let list = listed.map(|it| Arc::new(StreamList::new(it, start, previous.as_deref())));
             previous = list.as_ref().ok().cloned();
             self.streams
-                .send_replace(Some(list.map_err(|error| format!("{error:#}"))));
+                .send_replace(Some(list.map_err(|error| or_error(Err(error)))));
             pause_after(start).await;
         }
     }
@@ -263,10 +263,10 @@ impl Monitor {
     /// Returns one page of the streams, and the totals of all.
     pub(super) async fn streams(&self, query: &StreamsQuery) -> anyhow::Result<Value> {
         self.streams_wanted.notify_one();
-        let list = latest(&self.streams)
-            .await
-            .context("stopped")?
-            .map_err(|it| anyhow!(it))?;
+        let list = match latest(&self.streams).await.context("stopped")? {
+            Ok(list) => list,
+            Err(error) => return Ok(error),
+        };
         let found = if query.totals {
             Vec::new()
         } else {

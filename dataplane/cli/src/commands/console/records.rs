@@ -11,6 +11,7 @@ use pyramid_protocol::json::JsonRecord;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use pyramid_protocol::{Batch, Offset, Position, PositionToken, StreamName};
+use pyramid_telemetry::commands::complete;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -62,7 +63,7 @@ fn parse_name(text: &str) -> Result<StreamName, RefusedError> {
 fn refused(stream: &StreamAccess, refusal: &pb::Refusal) -> RefusedError {
     let error = explain_refusal(&stream.name, stream.access, refusal);
     RefusedError {
-        error: format!("{error:#}"),
+        error: complete(&format!("{error:#}")),
         refused: refusal.reason().as_str_name(),
         resume_offset: match (refusal.reason(), &refusal.detail) {
             (Reason::Trimmed, Some(Detail::FirstOffset(offset)))

@@ -42,7 +42,7 @@ export function consumersOf(name, subscriptions) {
 }
 
 function consumers(info, subscriptions) {
-  if (subscriptions.error) return unavailable("The consumers", subscriptions.error);
+  if (subscriptions.error) return unavailable("The consumers", subscriptions);
   const { found, unsure } = consumersOf(info.name, subscriptions);
   const name = (it) => link(it.name, "subscriptions", { name: it.name });
   const rows = found.flatMap((it) => it.streams.filter((row) => row.state !== "STANDBY" || it.streams.every((other) => other.cursor !== row.cursor || other.state === "STANDBY")).slice(0, it.shard_count > 1 ? SHARD_ROWS_MAX : undefined).map((row) => [
@@ -60,7 +60,7 @@ function consumers(info, subscriptions) {
 }
 
 function cursors(info, shown) {
-  if (shown.error) return unavailable("The cursors", shown.error);
+  if (shown.error) return unavailable("The cursors", shown);
   // A cell cuts off the end of a long text, which is where names of shards and identities differ.
   const whole = (text) => h("span.wrap", text);
   return shown.length > 0 && h("section.card", h("h2", "Cursors"),
@@ -90,7 +90,7 @@ export function streamPage(query, signal, onQuery) {
     const { subscriptions } = await status(signal);
     const stream = await api("stream", { stream: query.name }, signal);
     records.setStream(stream);
-    if (stream.error) return unavailable(stream.refused ? "The stream" : "The current state of the stream", stream.error);
+    if (stream.error) return unavailable(stream.refused ? "The stream" : "The current state of the stream", stream);
     const { info } = stream;
     return [
       stream.problems.map((it) => problemCard(it, "The stream")),

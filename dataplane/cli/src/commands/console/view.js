@@ -154,8 +154,7 @@ export const prose = (text) => text.split(/(`[^`]+`|\bdocs\/[\w/-]+\.md(?:#[\w-]
   return manualLink(part, part) || [h("code.inline", part), " in Pyramid's repository"];
 });
 
-const isMissingRole = (error) => error.includes("kubectl create");
-export const unavailable = (what, error) => h(isMissingRole(error) ? "section.card.warn" : "section.card.bad", h("h2", `${what} cannot be shown`), h("p", prose(error)));
+export const unavailable = (what, { error, is_missing_role: isMissingRole }) => h(isMissingRole ? "section.card.warn" : "section.card.bad", h("h2", `${what} cannot be shown`), h("p", prose(error)));
 
 /** A heading that starts with `>`, or is `{number: element}`, has numbers. */
 export function table(headings, rows) {

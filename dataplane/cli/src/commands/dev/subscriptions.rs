@@ -12,11 +12,12 @@
 use anyhow::{Context, bail};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_telemetry::commands::Command;
 
 use super::plan::{Delivery, Plan};
 use crate::admin::{AdminConnection, create_request, grant_to_creator, update_request};
 use crate::commands::sub::writer;
-use crate::output::{print_notice, shell_quote};
+use crate::output::print_notice;
 use crate::preview::{is_shorter, retention_text};
 
 /// The start of the uid that distinguishes these subscriptions from those of `pyramid sub apply`.
@@ -65,9 +66,9 @@ pub(super) async fn apply(
             writer::set_paused(admin, name, subscription.paused).await?;
         }
         if admin.subscription(name).await?.is_some_and(|it| it.paused) {
-            let quoted = shell_quote(name);
+            let resume = Command::new("sub resume", name);
             print_notice(&format!(
-                "subscription {name} is paused; continue with `pyramid sub resume {quoted}`"
+                "subscription {name} is paused; continue with {resume}"
             ));
         }
     }
@@ -96,9 +97,8 @@ async fn shards_to_declare(
             "give it another name".to_owned()
         } else {
             format!(
-                "empty the application's database (follow docs/guides/change-a-database.md), run \
-                 `pyramid sub rm {}`",
-                shell_quote(name)
+                "empty the application's database (follow docs/guides/change-a-database.md), run {}",
+                Command::new("sub rm", name)
             )
         };
         print_notice(&format!(
@@ -113,9 +113,8 @@ async fn shards_to_declare(
     if shards < wanted.shards {
         print_notice(&format!(
             "warning: a reload does not raise the shards of subscription {name}, because that cannot \
-             be undone; restart, or run `pyramid sub scale {} --shards {}`",
-            shell_quote(name),
-            wanted.shards
+             be undone; restart, or run {}",
+            Command::new("sub scale", name).option("--shards", wanted.shards)
         ));
     }
     Ok(shards)
@@ -203,10 +202,10 @@ async fn remove_earlier(
             continue;
         };
         if declared.paused || !declared.skips.is_empty() {
-            let quoted = shell_quote(&name);
             print_notice(&format!(
                 "subscription {name} of an earlier run is kept, because it has skips or is paused; \
-                 delete it with `pyramid sub rm {quoted}`"
+                 delete it with {}",
+                Command::new("sub rm", &name)
             ));
         } else {
             admin

@@ -86,7 +86,7 @@ impl Cluster {
         });
         let heading = ["ID", "POD", "ROLE", "LAG", "NODE", "IMAGE"];
         let table = format_table(heading.len(), &heading, &rows.collect::<Vec<_>>());
-        output.print_all(table.into_iter().chain(notes), &report.replicas)
+        output.advise(table.into_iter().chain(notes), &report.replicas)
     }
 
     pub(crate) async fn replica_report(&self, name: Option<&str>) -> anyhow::Result<WriterReport> {

@@ -51,7 +51,7 @@ pub(super) async fn run(target: &WriterTarget, output: &mut Output) -> anyhow::R
         .filter(|name| has_pids || *name != "PID")
         .collect();
     let rows: Vec<_> = replicas.iter().map(ReplicaStatus::cells).collect();
-    output.print_all(
+    output.advise(
         format_table(3, &heading, &rows)
             .into_iter()
             .chain(report.lines()),

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use crate::exit::MissingRoleError;
 use crate::problem::Problem;
 use crate::problem::Severity::{Error, Warning};
 
@@ -115,12 +116,12 @@ impl WriterReport {
 
 /// Explains why there is no report.
 pub(crate) fn failure(error: &anyhow::Error) -> Problem {
-    let error = format!("{error:#}");
+    let text = format!("{error:#}");
     // A missing role is not a fault of the Writer.
-    if error.contains("kubectl create") {
-        Problem::new(Warning, "The replicas cannot be shown", error)
+    if error.is::<MissingRoleError>() {
+        Problem::new(Warning, "The replicas cannot be shown", text)
     } else {
-        Problem::new(Error, UNKNOWN_APPENDS, error)
+        Problem::new(Error, UNKNOWN_APPENDS, text)
     }
 }
 

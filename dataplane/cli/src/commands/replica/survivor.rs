@@ -193,7 +193,7 @@ fn print_survivors(
             "most_advanced": info.node_id == id,
         })
     });
-    output.print_all(
+    output.advise(
         lines.into_iter().chain(advice.lines().map(str::to_owned)),
         json,
     )
@@ -242,7 +242,7 @@ fn print_result(info: &pb::GetInfoResponse, output: &mut Output) -> anyhow::Resu
     }
     let to_json = |it: &pb::RecoveredStream| json!({ "name": it.name, "next_offset": it.next_offset, "last_time_ms": known_time(it.newest_ms), "loss": it.loss });
     let streams: Vec<_> = streams.iter().map(to_json).collect();
-    output.print_all(
+    output.advise(
         lines,
         [json!({ "id": id, "epoch": epoch, "stream_count": stream_count, "streams": streams })],
     )

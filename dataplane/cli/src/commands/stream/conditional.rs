@@ -6,8 +6,9 @@ use clap::builder::NonEmptyStringValueParser;
 use pyramid_client::{AppendSession, Client, append};
 use pyramid_protocol::limits::{APPEND_BYTES_MAX, APPEND_RECORDS_MAX};
 use pyramid_protocol::pb::v1::refusal::Detail;
-use pyramid_protocol::pb::v1::{self as pb, Effect, Reason};
+use pyramid_protocol::pb::v1::{self as pb, Effect};
 use pyramid_protocol::{PositionToken, Records, StreamName};
+use pyramid_telemetry::commands::Command;
 
 use super::batch::{AppendTotals, LineBatcher};
 use crate::connection::{AccessMethod, explain_refusal};
@@ -117,11 +118,12 @@ async fn read_all(batches: &mut LineBatcher) -> anyhow::Result<Option<Records>> 
 /// Converts a refusal into an error that says which flag to change.
 fn explain(name: &StreamName, access: AccessMethod, refusal: &pb::Refusal) -> anyhow::Error {
     let message = &refusal.message;
-    let quoted = shell_quote(name.as_str());
+    let tail = Command::new("stream tail", name.as_str());
+    let list = Command::new("stream cursor ls", name.as_str());
     match (refusal.effect(), refusal.reason(), &refusal.detail) {
         (Effect::Unknown, ..) => anyhow!(
             "{message}; repeat this command unchanged, which writes the records at most once; if \
-             it is then refused, check with `pyramid stream tail {quoted}` whether they are written"
+             it is then refused, check with {tail} whether they are written"
         ),
         (
             _,
@@ -137,16 +139,14 @@ fn explain(name: &StreamName, access: AccessMethod, refusal: &pb::Refusal) -> an
              read up to"
         ),
         (_, _, Some(Detail::CursorValue(value))) if value.is_empty() => anyhow!(
-            "the cursor does not exist, so nothing was appended; check its name with `pyramid \
-             stream cursor ls {quoted}`, or leave out --base to create it"
+            "the cursor does not exist, so nothing was appended; check its name with {list}, or \
+             leave out --base to create it"
         ),
         (_, _, Some(Detail::CursorValue(value))) => anyhow!(
             "the cursor has another value, so nothing was appended; append only the input after \
              that value, with --base={}",
             shell_quote(value)
         ),
-        // The cursor has another owner. The message has the fix, and a permission would not help.
-        (_, Reason::Denied, _) if message.contains("--owner") => anyhow!("{message}"),
         _ => explain_refusal(name, access, refusal),
     }
 }

@@ -490,7 +490,7 @@ pub(super) async fn info(
     let InfoArgs { name } = args;
     let (target, name) = backend.resolve_stream(name).await?;
     let info = get_stream(&target.client().await?, &name, target.access()).await?;
-    output.print_all(to_text(&info), [to_json(&info)])
+    output.advise(to_text(&info), [to_json(&info)])
 }
 
 fn to_text(info: &pb::StreamInfo) -> Vec<String> {
@@ -567,11 +567,12 @@ fn to_text(info: &pb::StreamInfo) -> Vec<String> {
 fn outbox_rows(info: &pb::StreamInfo) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
     for outbox in &info.outboxes {
-        let source = match outbox.pod.as_str() {
-            "" => outbox.cursor.clone(),
-            pod => format!("Pod {pod}"),
+        let source = match (outbox.pod.as_str(), outbox.cursor.as_str()) {
+            ("", "") => String::new(),
+            ("", cursor) => format!(" ({cursor})"),
+            (pod, _) => format!(" (Pod {pod})"),
         };
-        rows.push(("outbox", format!("{} ({source})", outbox.summary)));
+        rows.push(("outbox", format!("{}{source}", outbox.summary)));
         rows.push(("", outbox.message.clone()));
     }
     if info.outboxes_omitted > 0 {

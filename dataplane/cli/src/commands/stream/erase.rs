@@ -18,6 +18,7 @@ use clap::builder::NonEmptyStringValueParser;
 use pyramid_protocol::limits::ERASED_DELIVERY_TIME_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{StreamName, key};
+use pyramid_telemetry::commands::Command;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -26,7 +27,7 @@ use self::target::{KeyCount, KeyCounts, Target};
 use crate::backend::BackendArgs;
 use crate::connection::ChunkArgs;
 use crate::files::InputFile;
-use crate::output::{Output, confirm, ignore_closed, pluralize, print_notice, shell_quote};
+use crate::output::{Output, confirm, ignore_closed, pluralize, print_notice};
 use crate::records::key::parse_flag;
 
 const NOTHING_ERASED: &str = "nothing was erased";
@@ -150,17 +151,14 @@ pub(super) async fn run(
     for target in targets.iter().filter(|it| !it.includes_deletion_events) {
         warn_of_parked_events(target).await?;
     }
-    let names: Vec<_> = targets
-        .iter()
-        .map(|it| shell_quote(it.name.as_str()))
-        .collect();
+    let mut names = targets.iter().map(|it| it.name.as_str());
+    let list = Command::new("stream erasures", names.next().unwrap_or_default());
     let advice = format!(
-        "No selected record is readable now, but the erasure is not complete until `pyramid \
-         stream erasures {}` shows a time under COMPLETED. Run it with the same connection \
-         options, such as the service account",
-        names.join(" ")
+        "No selected record is readable now, but the erasure is not complete until {} shows a time \
+         under COMPLETED",
+        names.fold(list, Command::operand)
     );
-    output.print_all([advice], None::<()>)
+    output.advise([advice], None::<()>)
 }
 
 fn print_result(

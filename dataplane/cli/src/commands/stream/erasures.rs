@@ -67,7 +67,7 @@ pub(super) async fn run(
         lines.push(String::new());
         lines.extend(notes);
     }
-    output.print_all(
+    output.advise(
         lines,
         receipts.iter().map(|(name, it)| receipt_json(name, it)),
     )

@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_telemetry::commands::Command;
 use serde_json::json;
 
 use crate::backend::BackendArgs;
@@ -39,13 +40,12 @@ pub(super) async fn accept(
     let info = get_stream(&client, &name, access).await?;
     let json = json!({ "stream": name.as_str(), "accepted_record_count": info.lost_records });
     let Some(lost) = describe(&info) else {
-        let name = pyramid_telemetry::terminal::shell_quote(name.as_str());
+        let read = Command::new("stream read", name.as_str()).option("--from", "N");
         let text = format!(
             "{name} has no known loss to accept. The Writer notices a lost chunk when it is read: run \
-             `pyramid stream read {name} --from N` for each offset that `pyramid verify` \
-             reports, wait a minute, and try again."
+             {read} for each offset that `pyramid verify` reports, wait a minute, and try again."
         );
-        return output.print(&text, &json);
+        return output.advise([text], [json]);
     };
     if !yes {
         confirm(&format!("Accept that {name} has lost {lost}?")).await?;

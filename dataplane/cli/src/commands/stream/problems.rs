@@ -1,11 +1,12 @@
 //! Finds what is wrong with a stream, for `pyramid stream info` and the console.
 
 use pyramid_protocol::pb::v1::{self as pb, OutboxState};
+use pyramid_telemetry::commands::{Command, complete};
 use serde_json::{Value, json};
 
 use super::erasures::progress_text;
 use super::loss;
-use crate::output::{format_time, shell_quote};
+use crate::output::format_time;
 use crate::problem::Severity::{Error, Warning};
 use crate::problem::{Problem, Severity};
 
@@ -14,7 +15,7 @@ const RECOVERY_POINT_AGE_MS_MAX: u64 = 660_000;
 
 /// Returns the problems, the worst first.
 pub(crate) fn find(info: &pb::StreamInfo, now_ms: u64) -> Vec<Problem> {
-    let name = shell_quote(&info.name);
+    let command = |subcommand| Command::new(subcommand, &info.name);
     let mut problems: Vec<_> = info.outboxes.iter().filter_map(of_outbox).collect();
     problems.extend(loss::describe(info).map(|text| {
         let advice = "to restore the lost records, see docs/guides/something-is-lost.md";
@@ -23,13 +24,13 @@ pub(crate) fn find(info: &pb::StreamInfo, now_ms: u64) -> Vec<Problem> {
     if info.has_lost_cursors {
         let advice = format!(
             "cursors were lost, so new cursors are refused; as one of the stream's managers, set the \
-             lost ones with `pyramid stream cursor set {name} NAME VALUE`, then \
-             run `pyramid stream cursor allow-new {name}`"
+             lost ones with `pyramid stream cursor set`, then run {}",
+            command("stream cursor allow-new")
         );
         problems.push(Problem::new(Warning, "has lost its cursors", advice));
     }
     if let Some(erasure) = info.erasure.as_ref().filter(|it| it.overdue) {
-        let advice = format!("list the erasures with `pyramid stream erasures {name}`");
+        let advice = format!("list the erasures with {}", command("stream erasures"));
         let problem = Problem::new(Warning, "has an overdue erasure", advice);
         problems.push(problem.with_causes([&progress_text(erasure)]));
     }
@@ -78,7 +79,7 @@ pub(crate) fn outbox_json(outbox: &pb::OutboxStatus) -> Value {
     json!({
         "state": outbox.state().as_str_name().strip_prefix("OUTBOX_STATE_"),
         "summary": outbox.summary,
-        "message": outbox.message,
+        "message": complete(&outbox.message),
         "cursor": known(&outbox.cursor),
         "pod": known(&outbox.pod),
         "report_age_ms": outbox.report_age_ms,

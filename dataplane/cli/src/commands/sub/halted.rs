@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::client::SubscriptionClient;
 use super::model::{Divergence, StreamProgress, Subscription, token};
 use super::moves::{self, MovePlan, MoveState};
-use super::skip::parse_reason;
+use super::skip::{parse_reason, require_reason};
 use super::status::STREAM_ROWS_MAX;
 use crate::backend::BackendArgs;
 use crate::output::{Output, confirm, escape_for_terminal, format_table, pluralize, print_notice};
@@ -53,14 +53,15 @@ pub(super) struct HaltedArgs {
     all_namespaces: bool,
 
     /// Move the named subscriptions, or with --all every one, to their safe offsets.
-    #[arg(long = "move", requires_all = ["chosen", "reason"])]
+    #[arg(long = "move", requires = "chosen")]
     moves: bool,
 
     /// Move all listed subscriptions.
     #[arg(long, requires = "moves")]
     all: bool,
 
-    /// Why the moves are necessary, in up to 256 bytes. It is stored with each one.
+    /// Why the moves are necessary, in up to 256 bytes. It is stored with each one. Default: ask on the
+    /// terminal.
     #[arg(long, value_name = "TEXT", value_parser = parse_reason, requires = "moves")]
     reason: Option<String>,
 
@@ -83,6 +84,7 @@ struct HaltRow {
     position: Option<String>,
     accepted_offset: Option<u64>,
     safe_offset: Option<u64>,
+    #[serde(serialize_with = "crate::offer::serialize")]
     message: String,
 }
 
@@ -100,9 +102,10 @@ pub(super) async fn run(
         chosen.push(client.get(&client.resolve(name), STREAM_ROWS_MAX).await?);
     }
     let listed: Vec<_> = chosen.iter().flat_map(|it| rows(it, None)).collect();
-    let Some(reason) = args.reason.filter(|_| args.moves) else {
-        return output.print_all(table(&listed, chosen.len()), &listed);
-    };
+    if !args.moves {
+        return output.advise(table(&listed, chosen.len()), &listed);
+    }
+    let reason = require_reason(args.reason).await?;
 
     let mut plans: Vec<_> = chosen.iter().map(|it| MovePlan::new(it, &reason)).collect();
     let count = plans.iter().filter(|it| !it.moves.is_empty()).count();
@@ -125,7 +128,7 @@ pub(super) async fn run(
     let results: Vec<_> = results
         .flat_map(|(it, plan)| rows(it, Some(plan)))
         .collect();
-    output.print_all(table(&results, chosen.len()), &results)?;
+    output.advise(table(&results, chosen.len()), &results)?;
     ensure!(
         !results
             .iter()
@@ -207,7 +210,10 @@ fn describe(
             Some(_) => "the records at the safe offset are trimmed",
             None => "the position is from another history, and the fork point is unknown",
         };
-        let advice = format!("use the `pyramid sub move` that `pyramid sub status {name}` shows");
+        let advice = format!(
+            "use the `pyramid sub move` that {} shows",
+            name.command("status")
+        );
         return (DIVERGED, format!("{cause}; {advice}"));
     }
     let mut moves = plan.into_iter().flat_map(|plan| &plan.moves);

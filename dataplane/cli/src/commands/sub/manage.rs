@@ -311,7 +311,7 @@ pub(super) async fn scale(
     } else {
         vec![format!("subscription {name} already has {count}")]
     };
-    output.print_all(
+    output.advise(
         lines,
         [name.to_json(&json!({ "changed": changed, "shard_count": shards }))],
     )
@@ -361,7 +361,7 @@ pub(super) async fn remove(
              subscription of this name continues at them."
         ));
     }
-    output.print_all(lines, [json])
+    output.advise(lines, [json])
 }
 
 pub(super) async fn set_paused(
@@ -375,15 +375,18 @@ pub(super) async fn set_paused(
     let changed = client.update(&name, &Change::SetPaused(paused)).await?;
     let text = match (paused, changed) {
         (true, true) => {
-            format!("paused subscription {name}; continue with `pyramid sub resume {name}`")
+            format!(
+                "paused subscription {name}; continue with {}",
+                name.command("resume")
+            )
         }
         (true, false) => format!("subscription {name} is already paused"),
         (false, true) => format!("resumed subscription {name}"),
         (false, false) => format!("subscription {name} is not paused"),
     };
-    output.print(
-        &text,
-        &name.to_json(&json!({ "changed": changed, "paused": paused })),
+    output.advise(
+        [text],
+        [name.to_json(&json!({ "changed": changed, "paused": paused }))],
     )
 }
 
@@ -398,7 +401,8 @@ pub(super) async fn retry(
     if subscription.streams.iter().any(StreamProgress::needs_move) {
         print_notice(&format!(
             "warning: a stream lacks the position of the application, which a retry does not fix; \
-             `pyramid sub status {name}` shows the command that does"
+             {} shows the command that does",
+            name.command("status")
         ));
     }
     let token = format_time(SystemClock.wall_ms());
@@ -415,20 +419,23 @@ pub(super) async fn retry(
         "Its pushers deliver rejected records again, and end their backoffs.".to_owned(),
         next_steps(&subscription.summary),
     ];
-    output.print_all(lines, [name.to_json(&json!({ "retry_token": token }))])
+    output.advise(lines, [name.to_json(&json!({ "retry_token": token }))])
 }
 
 /// Returns what a change is still waiting for, and how to watch its effect.
 pub(super) fn next_steps(summary: &Summary) -> String {
     let name = &summary.name;
     let obstacle = if summary.paused {
-        format!("Nothing happens until you run `pyramid sub resume {name}`. ")
+        format!("Nothing happens until you run {}. ", name.command("resume"))
     } else if summary.pushers == Some(0) {
         "Nothing happens until a pusher is attached. ".to_owned()
     } else {
         String::new()
     };
-    format!("{obstacle}Watch the progress with `pyramid sub status {name}`.")
+    format!(
+        "{obstacle}Watch the progress with {}.",
+        name.command("status")
+    )
 }
 
 #[cfg(test)]

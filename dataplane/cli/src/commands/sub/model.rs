@@ -5,6 +5,7 @@ use bytes::Bytes;
 use pyramid_protocol::key;
 use pyramid_protocol::limits::SKIPS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
+use pyramid_telemetry::commands::Command;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -36,6 +37,11 @@ impl SubscriptionName {
         }
     }
 
+    /// Returns a `pyramid sub` command about this subscription.
+    pub(super) fn command(&self, verb: &str) -> Command {
+        Command::new(&format!("sub {verb}"), &self.full_name())
+    }
+
     /// Returns the full name of a stream. On a cluster, it defaults to this namespace.
     pub(super) fn qualify(&self, stream: &str) -> String {
         match &self.namespace {
@@ -54,18 +60,16 @@ impl SubscriptionName {
     }
 
     pub(super) fn not_found(&self) -> anyhow::Error {
-        let flag = self
-            .namespace
-            .as_ref()
-            .map(|it| format!(" -n {}", argument(it)));
+        let flag = self.namespace.as_ref();
+        let flag = flag.map(|it| format!(" --namespace {}", argument(it)));
         let flag = flag.unwrap_or_default();
         anyhow!("subscription {self} not found; list subscriptions with `pyramid sub ls{flag}`")
     }
 
     pub(super) fn lacks_stream(&self, stream: &str) -> anyhow::Error {
         anyhow!(
-            "subscription {self} does not deliver stream {stream}; see its streams with `pyramid \
-             sub status {self}`"
+            "subscription {self} does not deliver stream {stream}; see its streams with {}",
+            self.command("status")
         )
     }
 
@@ -296,6 +300,7 @@ pub(super) struct StreamProgress {
     pub(super) lag_records: Option<u64>,
     pub(super) lag_seconds: Option<u64>,
     pub(super) position_source: Option<&'static str>,
+    #[serde(serialize_with = "crate::offer::serialize")]
     pub(super) message: String,
     // The status of a Subscription object lacks the remaining fields.
     pub(super) expiring_records: Option<u64>,
@@ -400,13 +405,14 @@ impl Skip {
         key.unwrap_or_default()
     }
 
-    /// Returns the command that removes this entry, in backticks.
-    pub(super) fn unskip_command(&self, name: &SubscriptionName) -> String {
-        let stream = argument(&self.stream);
-        let at = token(self.at);
-        // A key that starts with a dash must not be taken for a flag.
-        let key = self.key_argument(" --key=");
-        format!("`pyramid sub unskip {name} --stream {stream} --offset {at}{key}`")
+    /// Returns the command that removes this entry.
+    pub(super) fn unskip_command(&self, name: &SubscriptionName) -> Command {
+        let unskip = name.command("unskip").option("--stream", &self.stream);
+        let unskip = unskip.option("--offset", token(self.at));
+        match self.key_text() {
+            Some(key) => unskip.option("--key", key),
+            None => unskip,
+        }
     }
 
     pub(super) fn key_text(&self) -> Option<String> {
@@ -545,9 +551,9 @@ pub(super) fn is_new_skip(
     }
     ensure!(
         kept.len() < SKIPS_MAX,
-        "subscription {name} has the maximum of {SKIPS_MAX} skips; list them with `pyramid sub \
-         status {name}`, and remove one that no replay needs with `pyramid sub unskip {name} \
-         --stream STREAM --offset N`, or replace several with one range"
+        "subscription {name} has the maximum of {SKIPS_MAX} skips; list them with {}, and remove one \
+         that no replay needs with `pyramid sub unskip`, or replace several with one range",
+        name.command("status")
     );
     Ok(true)
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use pyramid_protocol::pb::v1::PushState;
+use pyramid_telemetry::commands::Command;
 
-use super::model::{StreamProgress, Subscription, Summary, argument, token};
+use super::model::{StreamProgress, Subscription, Summary, token};
 use crate::output::pluralize;
 use crate::problem::Problem;
 use crate::problem::Severity::{Error, Warning};
@@ -59,7 +60,7 @@ fn of_state(summary: &Summary, has_failure: bool) -> Option<Problem> {
     let problem = match summary.state() {
         "NOT_READY" => Problem::new(Error, "is not ready", ""),
         _ if summary.paused => {
-            let advice = format!("paused; continue with `pyramid sub resume {name}`");
+            let advice = format!("paused; continue with {}", name.command("resume"));
             Problem::new(Warning, "is paused", advice).with_commands_about(&name.full_name())
         }
         "HALTED" if !has_failure => Problem::new(Error, "is halted", ""),
@@ -106,9 +107,9 @@ fn parked(subscription: &Subscription, now_ms: u64) -> Option<Problem> {
     let records = pluralize(summary.parked_records?, "record");
     let target = subscription.park_to.as_deref().unwrap_or("STREAM");
     let advice = format!(
-        "read the parked records with `pyramid stream read {} --output json`, and see \
+        "read the parked records with {}, and see \
          docs/guides/fix-a-halted-subscription.md#park-rejected-records; this notice stays for a day",
-        argument(target)
+        Command::new("stream read", target).option("--output", "json")
     );
     Some(Problem::new(Warning, format!("has parked {records}"), advice).with_commands_about(target))
 }

@@ -106,7 +106,10 @@ pub(super) async fn run(
     );
     let streams = choose_streams(&args, &name, client.streams(&name).await?)?;
     let Some(first) = streams.first() else {
-        bail!("subscription {name} has no streams; see `pyramid sub status {name}`");
+        bail!(
+            "subscription {name} has no streams; see {}",
+            name.command("status")
+        );
     };
     // All streams of a subscription are on the same Writer.
     let target = Box::pin(client.consumer_target(&name, first)).await?;

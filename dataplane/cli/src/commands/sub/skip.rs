@@ -4,9 +4,10 @@
 
 mod checks;
 
+use std::io::{self, IsTerminal};
 use std::ops::Range;
 
-use anyhow::{bail, ensure};
+use anyhow::{anyhow, bail, ensure};
 use bytes::Bytes;
 use pyramid_protocol::limits::SKIP_REASON_BYTES_MAX;
 use pyramid_protocol::pb::v1 as pb;
@@ -25,7 +26,10 @@ use super::moves::{MOVE_POLL_INTERVAL, MOVE_WAIT_MAX};
 use super::record::{self, RecordLookup};
 use super::status::STREAM_ROWS_MAX;
 use crate::backend::BackendArgs;
-use crate::output::{Output, confirm, escape_for_terminal, pluralize, print_notice};
+use crate::exit::UsageError;
+use crate::output::{
+    Output, ask, confirm, escape_for_terminal, pluralize, print_notice, print_quotation,
+};
 use crate::records::key;
 use crate::records::offset::OffsetArg;
 
@@ -43,9 +47,10 @@ struct StreamArgs {
 
 #[derive(Debug, clap::Args)]
 struct ConfirmArgs {
-    /// Why this is necessary, in up to 256 bytes. It is stored in the subscription.
+    /// Why this is necessary, in up to 256 bytes. It is stored in the subscription. Default: ask on the
+    /// terminal.
     #[arg(long, value_name = "TEXT", value_parser = parse_reason)]
-    reason: String,
+    reason: Option<String>,
 
     /// Do not ask for confirmation. Required if standard input is not a terminal.
     #[arg(long)]
@@ -165,6 +170,17 @@ pub(super) fn parse_reason(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// Returns the reason of the flag, or asks for one.
+pub(super) async fn require_reason(flag: Option<String>) -> anyhow::Result<String> {
+    if let Some(reason) = flag {
+        return Ok(reason);
+    }
+    let advice = "nothing was changed; pass --reason, because standard input is not a terminal";
+    ensure!(io::stdin().is_terminal(), UsageError(advice.to_owned()));
+    let answer = ask("Reason, which is stored in the subscription:").await?;
+    parse_reason(answer.trim()).map_err(|error| anyhow!("{error}; nothing was changed"))
+}
+
 /// One stream of a subscription, whose `streams` contains only the reports on that stream.
 struct SubscribedStream {
     client: SubscriptionClient,
@@ -222,17 +238,19 @@ impl SubscribedStream {
                 print_notice(&format!("record at offset {offset} of stream {stream}:"));
                 record::describe(at, time_ms, &record)
                     .iter()
-                    .for_each(|line| print_notice(line));
+                    .for_each(|line| print_quotation(line));
                 Ok((at, Some(record.key)))
             }
             Ok(RecordLookup::NotAppended { next_offset }) => bail!(
                 "stream {stream} has no record at offset {offset}, because its next offset is \
-                 {next_offset}; find the offset with `pyramid sub status {name}`"
+                 {next_offset}; find the offset with {}",
+                name.command("status")
             ),
             Ok(RecordLookup::Trimmed { first_offset }) => bail!(
                 "the record at offset {offset} was trimmed, and stream {stream} starts at offset \
                  {first_offset}; if an application is halted before that, run the `pyramid sub \
-                 move` that `pyramid sub status {name}` shows"
+                 move` that {} shows",
+                name.command("status")
             ),
             Err(error) => {
                 let cause = escape_for_terminal(&format!("{error:#}")).into_owned();
@@ -370,7 +388,7 @@ impl SubscribedStream {
                     print_notice(&format!("{what}, at offset {offset}:"));
                     record::describe(at, time_ms, &record)
                         .iter()
-                        .for_each(|line| print_notice(line));
+                        .for_each(|line| print_quotation(line));
                 }
                 Ok(RecordLookup::NotAppended { .. }) => {
                     print_notice("The range extends to the end of the stream.");
@@ -518,7 +536,7 @@ pub(super) async fn skip(
         key,
         park,
         resume_at: None,
-        reason,
+        reason: require_reason(reason).await?,
     };
     let is_sharded_range = summary.shards > 1 && to_offset.is_some();
     let notices = [
@@ -542,7 +560,7 @@ pub(super) async fn skip(
     let done = describe_result(&skip, &target.subscription, changed);
     let text = format!("{done}\n{}", next_steps(&target.subscription.summary));
     let json = name.to_json(&json!({ "changed": changed, "skip": skip.to_json() }));
-    output.print_all(text.lines(), [json])
+    output.advise(text.lines(), [json])
 }
 
 /// Returns what a skip does, or that it has not `changed` the subscription.
@@ -601,7 +619,7 @@ pub(super) async fn move_position(
         key: Bytes::new(),
         park: false,
         resume_at: Some(resume_at),
-        reason,
+        reason: require_reason(reason).await?,
     };
     let mut notices = vec![move_consequence(at, resume_at)];
     notices.extend(through.map(|through| {
@@ -643,7 +661,7 @@ pub(super) async fn move_position(
     let removed = Box::pin(target.finish_move(&stored)).await;
     let text = describe_move(&target.subscription.summary, &stored, &positions, removed);
     let json = json!({ "changed": changed, "removed": removed, "skip": skip.to_json() });
-    output.print_all(text.lines(), [name.to_json(&json)])
+    output.advise(text.lines(), [name.to_json(&json)])
 }
 
 /// Returns the result of a move, and what is left to do.

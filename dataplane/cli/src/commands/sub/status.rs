@@ -121,7 +121,7 @@ pub(super) async fn status(
     let all = Box::pin(client.statuses(name.as_ref(), all_namespaces, max_rows)).await?;
     let blocks: Vec<_> = all.iter().map(status_lines).collect();
     note_delay(&client, all.len(), output);
-    output.print_all(blocks.join(&String::new()), all.iter().map(status_json))
+    output.advise(blocks.join(&String::new()), all.iter().map(status_json))
 }
 
 /// The status of a Subscription object does not say when its numbers were measured.

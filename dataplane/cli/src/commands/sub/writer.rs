@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use pyramid_protocol::pb::v1::{self as pb, PositionSource, PushState, Reason};
 use pyramid_protocol::shard::cursor_name;
 use pyramid_protocol::{Grantee, SpiffeId};
+use pyramid_telemetry::commands::Command;
 
 use super::model::{
     Change, Divergence, RemovedSubscription, Settings, Skip, StoppedOutbox, StreamProgress,
@@ -13,7 +14,10 @@ use super::model::{
 };
 use super::outboxes;
 use crate::admin::AdminConnection;
-use crate::output::{print_notice, shell_quote};
+use crate::output::print_notice;
+
+/// For more streams than this, listing all streams is faster than asking for each.
+const SINGLE_LOOKUPS_MAX: usize = 16;
 
 pub(super) fn name_of(name: &str) -> SubscriptionName {
     SubscriptionName {
@@ -166,7 +170,8 @@ pub(crate) async fn declare(
             };
             bail!(
                 "subscription {name} has the guarantee {guarantee}, which cannot be changed; keep \
-                 it, use another name, or first run `pyramid sub rm {name}` while the Writer is up"
+                 it, use another name, or first run {} while the Writer is up",
+                name.command("rm")
             );
         }
         let has_start = |it: &pb::PutSubscription| {
@@ -212,9 +217,9 @@ async fn warn_about_missing_readers(
             if !readers.iter().any(|it| Grantee::covers(it, &identity)) {
                 print_notice(&format!(
                     "warning: a pusher of subscription {} may not read stream {stream}; allow it \
-                     with `pyramid stream grant {} --read {identity}`",
+                     with {}",
                     subscription.name,
-                    shell_quote(stream)
+                    Command::new("stream grant", stream).option("--read", &identity)
                 ));
             }
         }

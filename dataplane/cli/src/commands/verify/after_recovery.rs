@@ -1,6 +1,7 @@
 //! `pyramid verify --after-recovery`: lists what is left to do, in the order in which to do it.
 
 use anyhow::ensure;
+use pyramid_telemetry::commands::complete;
 use pyramid_writer::recover::{AbandonedEpoch, Options, RecoveryReport, ReplacedWriter};
 use serde::Serialize;
 
@@ -50,7 +51,7 @@ impl Step {
     fn new(subject: &'static str, state: StepState, message: String, next_step: &str) -> Self {
         Self {
             state,
-            next_step: Some(next_step.to_owned()),
+            next_step: Some(complete(next_step)),
             ..Self::done(subject, message)
         }
     }
@@ -94,7 +95,7 @@ pub(super) async fn run(
     steps.push(producers(&left.ended_producers));
     steps.extend(left.replaced_writers.iter().map(old_writer));
     steps.push(abandoned(&left.abandoned, &left.replaced_writers));
-    ignore_closed(output.print_all(steps.iter().flat_map(Step::lines), &steps))?;
+    ignore_closed(output.advise(steps.iter().flat_map(Step::lines), &steps))?;
     Ok(match steps.iter().map(|it| it.state).max() {
         Some(StepState::Open) => EXIT_PROBLEMS,
         Some(StepState::Unknown) => EXIT_INCOMPLETE,

@@ -243,4 +243,14 @@ mod tests {
         assert_eq!(load_credentials(&files).await.1.len(), longest);
         assert!(!format!("{files:?}").contains("sss"));
     }
+
+    #[tokio::test]
+    async fn byte_order_mark_is_not_part_of_a_credential() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(ACCESS_KEY_ID);
+        for bytes in [&b"\xef\xbb\xbfid\r\n"[..], b"\xff\xfei\0d\0\r\0\n\0"] {
+            fs::write(&path, bytes).unwrap();
+            assert_eq!(read(&path).await.unwrap().as_deref(), Some("id"));
+        }
+    }
 }

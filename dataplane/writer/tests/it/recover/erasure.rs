@@ -69,7 +69,7 @@ async fn with_rewritten_chunk() -> (Machine, [ObjectKey; 2]) {
 }
 
 fn warns(report: &RecoveryReport) -> bool {
-    report.warnings.iter().any(|it| it.concerns_erasures())
+    report.warnings.iter().any(|it| it.concerns_erasures)
 }
 
 /// Returns the exported values, with `-` for an erased record, and then `!` for a warning.

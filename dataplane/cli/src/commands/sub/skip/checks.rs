@@ -147,9 +147,10 @@ pub(super) fn find_skip<'a>(
     match found.collect::<Vec<_>>()[..] {
         [skip] => Ok(skip),
         [] => bail!(
-            "subscription {name} has no such skip in stream {}; list its skips with `pyramid sub \
-             status {name}`, and pass --key if it has one",
-            argument(stream)
+            "subscription {name} has no such skip in stream {}; list its skips with {}, and pass \
+             --key if it has one",
+            argument(stream),
+            name.command("status")
         ),
         ref several => bail!(
             "several skips have this offset; pass --offset with one of {}",
