@@ -85,6 +85,8 @@ async fn run(command: Command) -> anyhow::Result<()> {
         None => {
             logs::start(&command.logs)?;
             let config = Config::try_from(command.config)?;
+            let writers = config.writers.join(",");
+            commands::set_completer(move |words| commands::add_writer(words, &writers));
             let pusher = pyramid_pusher::run(config, sender, shutdown.clone());
             run_until_signal(pusher, ready, shutdown).await
         }

@@ -4,15 +4,18 @@
 //! selects a Writer, the working directory has no `pyramid dev`, and the CLI is not running in a
 //! pod. When invoked as `kubectl pyramid`, the CLI also ignores a local `pyramid dev`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
+use clap::parser::ValueSource::{CommandLine, EnvVariable};
+use clap::{Arg, ArgMatches, Command, Id};
 use pyramid_protocol::StreamName;
 
 use crate::admin::AdminConnection;
 use crate::cluster;
 use crate::connection::{Args, WriterTarget, managed_by_operator_error};
 use crate::demo_build::CLUSTER_ADVICE;
+use crate::dev_dir::is_dev_dir;
 
 /// Selects a Writer on Kubernetes.
 #[derive(Debug, clap::Args)]
@@ -142,9 +145,48 @@ impl Args {
     }
 }
 
+/// Returns the parser without the variables that would lead a command away from the instance that its
+/// flags name, or `None` if no such variable is set. A pasted command then means the same in any shell.
+pub(crate) fn without_rival_variables(
+    parser: fn() -> Command,
+    matches: &ArgMatches,
+) -> Option<Command> {
+    let (name, mut leaf) = matches.subcommand()?;
+    while let Some((_, below)) = leaf.subcommand() {
+        leaf = below;
+    }
+    let has = |ids: &[&str], source| {
+        let mut given = leaf.ids().map(Id::as_str);
+        given.any(|it| ids.contains(&it) && leaf.value_source(it) == Some(source))
+    };
+    // For these two, the directory is the one to create.
+    let names_dev = has(&["data_dir"], CommandLine)
+        && !["dev", "recover"].contains(&name)
+        && leaf
+            .get_one::<PathBuf>("data_dir")
+            .is_some_and(|it| is_dev_dir(it));
+    let rivals: &[&str] = if has(&["kubeconfig", "context", "namespace"], CommandLine) {
+        &["writer", "data_dir"]
+    } else if names_dev && has(&["writer", "admin"], EnvVariable) {
+        &["writer", "admin", "tls", "object_store", "kek_file"]
+    } else if names_dev {
+        &["object_store", "kek_file"]
+    } else {
+        &[]
+    };
+    has(rivals, EnvVariable).then(|| without_variables(parser(), rivals))
+}
+
+fn without_variables(command: Command, ids: &[&str]) -> Command {
+    let is_listed = |argument: &Arg| ids.contains(&argument.get_id().as_str());
+    command
+        .mut_args(|it| if is_listed(&it) { it.env(None) } else { it })
+        .mut_subcommands(|it| without_variables(it, ids))
+}
+
 /// `kubectl pyramid` runs an executable named `kubectl-pyramid`.
 fn is_called_by_kubectl() -> bool {
-    let name = std::env::args_os().next().map(std::path::PathBuf::from);
+    let name = std::env::args_os().next().map(PathBuf::from);
     let name = name.as_deref().and_then(Path::file_name);
     name.is_some_and(|name| name.to_string_lossy().starts_with("kubectl-"))
 }

@@ -552,9 +552,8 @@ fn find_running_dev(data_dir: &Path, is_named: bool) -> anyhow::Result<Option<De
     }
     if !dev_dir::is_locked(data_dir)? {
         bail!(
-            "`pyramid dev` is not running in {name}; start it with `pyramid dev --data-dir {}`, \
-             or pass --writer; {CLUSTER_ADVICE}",
-            offer::path_word(data_dir)
+            "`pyramid dev` is not running in {name}; start it there with its usual flags, or pass \
+             --writer; {CLUSTER_ADVICE}"
         );
     }
     // The process is starting or stopping, or its disk was full.

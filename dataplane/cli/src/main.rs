@@ -155,13 +155,18 @@ fn exit_with_usage_error(error: clap::Error) -> ! {
     error.exit()
 }
 
+fn parse() -> Result<Args, clap::Error> {
+    let mut root = parser();
+    let mut matches = root.try_get_matches_from_mut(std::env::args_os())?;
+    offer::install(root);
+    if let Some(root) = backend::without_rival_variables(parser, &matches) {
+        matches = root.try_get_matches()?;
+    }
+    Args::from_arg_matches(&matches)
+}
+
 fn main() -> ExitCode {
-    let mut parser = parser();
-    let Args { command, output } = parser
-        .try_get_matches_from_mut(std::env::args_os())
-        .and_then(|matches| Args::from_arg_matches(&matches))
-        .unwrap_or_else(|error| exit_with_usage_error(error));
-    offer::install(parser);
+    let Args { command, output } = parse().unwrap_or_else(|error| exit_with_usage_error(error));
     let mut output = Output::new(output);
     let runtime = match threads::runtime(threads::WRITER_CORES_MAX) {
         Ok(runtime) => runtime,

@@ -11,7 +11,7 @@ use clap::Command;
 use parking_lot::Mutex;
 use pyramid_telemetry::commands::{self, add_option};
 use pyramid_telemetry::terminal::shell_quote;
-use serde::Serializer;
+use serde_json::Value;
 
 use crate::demo_build::IS_DEMO_BUILD;
 
@@ -21,7 +21,18 @@ const CREATING: [&str; 3] = ["dev", "recover", "certificate"];
 /// The flags of a command that chooses its namespaces itself.
 const NAMESPACE_FLAGS: [&str; 3] = ["-n", "-A", "--all-namespaces"];
 
-static PARSER: Mutex<Option<Command>> = Mutex::new(None);
+/// The fields of the JSON output that hold messages, or lists of them.
+const MESSAGE_FIELDS: [&str; 8] = [
+    "advice",
+    "causes",
+    "details",
+    "message",
+    "next_step",
+    "notes",
+    "problems",
+    "warnings",
+];
+
 static OPTIONS: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
 
 /// A program that was started by its path, or that `make demo` has built, is not on the `PATH` of a
@@ -35,11 +46,9 @@ static PROGRAM: LazyLock<String> = LazyLock::new(|| {
 
 /// Makes this process complete the commands of `parser`.
 pub(crate) fn install(parser: Command) {
-    *PARSER.lock() = Some(parser);
-    commands::set_completer(|words| {
-        if let Some(parser) = &mut *PARSER.lock() {
-            complete(words, parser, &PROGRAM, &OPTIONS.lock());
-        }
+    let parser = Mutex::new(parser);
+    commands::set_completer(move |words| {
+        complete(words, &mut parser.lock(), &PROGRAM, &OPTIONS.lock());
     });
 }
 
@@ -68,9 +77,18 @@ pub(crate) fn path_word(path: &Path) -> String {
     shell_quote(&absolute(path)).into_owned()
 }
 
-/// Serializes a message with its commands completed.
-pub(crate) fn serialize<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&commands::complete(text))
+/// Completes the commands in the messages of a JSON value, and leaves names and records alone. `field`
+/// is the name under which the value stands.
+pub(crate) fn complete_json(value: &mut Value, field: &str) {
+    match value {
+        Value::String(text) if field == "command" => *text = commands::complete_command(text),
+        Value::String(text) if MESSAGE_FIELDS.contains(&field) => *text = commands::complete(text),
+        Value::Array(items) => items.iter_mut().for_each(|it| complete_json(it, field)),
+        Value::Object(fields) => fields
+            .iter_mut()
+            .for_each(|(name, it)| complete_json(it, name)),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
 }
 
 fn complete(words: &mut Vec<String>, parser: &mut Command, program: &str, all: &[(&str, String)]) {

@@ -27,6 +27,8 @@ use serde::Serialize;
 use tokio::io::Interest;
 use tokio::net::unix::pipe::Sender;
 
+use crate::offer;
+
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OutputFormat {
@@ -126,13 +128,18 @@ impl Output {
         self.flush()
     }
 
-    /// Works like [`Self::print_all`] for lines that offer commands and quote no record.
+    /// Works like [`Self::print_all`] for a result that offers commands and quotes no record.
     pub(crate) fn advise(
         &mut self,
         lines: impl IntoIterator<Item = impl AsRef<str>>,
         objects: impl IntoIterator<Item = impl Serialize>,
     ) -> anyhow::Result<()> {
         let lines = lines.into_iter().map(|it| complete(it.as_ref()));
+        let objects = objects.into_iter().map(serde_json::to_value);
+        let mut objects = objects.collect::<Result<Vec<_>, _>>()?;
+        for object in &mut objects {
+            offer::complete_json(object, "");
+        }
         self.print_all(lines, objects)
     }
 

@@ -2,8 +2,8 @@
 //!
 //! The commands print problems, and the console only displays them, so both give the same advice.
 
-use pyramid_telemetry::commands::{self, complete, complete_command};
-use serde::{Serialize, Serializer};
+use pyramid_telemetry::commands::{self, complete_command};
+use serde::Serialize;
 
 use crate::output::shell_quote;
 
@@ -18,17 +18,15 @@ pub(crate) enum Severity {
     Warning,
 }
 
-/// The fields are what the console gets, with their commands [completed](crate::offer).
+/// The fields are what the console gets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Problem {
     pub(crate) severity: Severity,
     /// A sentence about a Writer, or one that follows the name of a stream or a subscription.
     pub(crate) title: String,
     /// Texts that the command prints in another place, such as the message of a row.
-    #[serde(serialize_with = "complete_all")]
     pub(crate) causes: Vec<String>,
     /// What to do, unless the causes say that.
-    #[serde(serialize_with = "crate::offer::serialize")]
     pub(crate) advice: String,
     /// The words of each command that the texts name, quoted for a shell.
     pub(crate) commands: Vec<Vec<String>>,
@@ -81,10 +79,6 @@ impl Problem {
         self.commands = offered.map(complete_command).map(to_words).collect();
         self
     }
-}
-
-fn complete_all<S: Serializer>(texts: &[String], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_seq(texts.iter().map(|it| complete(it)))
 }
 
 /// Returns whether a word is no placeholder, and is quoted as [`shell_quote`] does it, so that a

@@ -186,12 +186,9 @@ pub(crate) fn abandoned_lines(epochs: &[AbandonedEpoch]) -> Vec<String> {
             .map(|it| format!("{}: {}", it.name, it.note()))
             .chain([epoch.note()])
     });
-    let has_commands = epochs.iter().any(|it| !it.streams.is_empty());
-    let export = "To export them, add the same flags for the object store and the key file.";
     let is_kept = |it: &AbandonedEpoch| !it.is_discarded && !it.streams.is_empty();
     let outbox = epochs.iter().any(is_kept).then_some(OUTBOX_SALVAGE_ADVICE);
-    let advice = has_commands.then_some(export).into_iter().chain(outbox);
-    lines.chain(advice.map(str::to_owned)).collect()
+    lines.chain(outbox.map(str::to_owned)).collect()
 }
 
 pub(crate) fn abandoned_json(epochs: &[AbandonedEpoch]) -> Vec<Value> {

@@ -21,9 +21,9 @@ const PROGRAMS: [&str; 3] = ["pyramid", "kubectl", "helm"];
 const OPERATORS: [&str; 2] = ["|", "&&"];
 
 /// Changes the words of one command, which are quoted for a shell and start with the program.
-pub type Completer = fn(&mut Vec<String>);
+type Completer = dyn Fn(&mut Vec<String>) + Send + Sync;
 
-static COMPLETER: OnceLock<Completer> = OnceLock::new();
+static COMPLETER: OnceLock<Box<Completer>> = OnceLock::new();
 
 /// Logs each of `commands`, numbered from 1, with the given level and further fields.
 #[macro_export]
@@ -121,20 +121,29 @@ pub fn add_option(words: &mut Vec<String>, flag: &str, value: &str) {
 /// The [`Completer`] of the servers on Kubernetes, where an operand is `NAMESPACE/NAME`. Without a
 /// flag for a cluster, the CLI would prefer a `pyramid dev` in the reader's directory.
 pub fn add_namespace(words: &mut Vec<String>) {
-    let namespace = match words.as_slice() {
-        [program, group, rest @ ..] if program == "pyramid" && group != "sql" => {
-            rest.iter().find_map(|it| Some(it.split_once('/')?.0))
-        }
-        _ => None,
-    };
+    let rest = words.get(2..).filter(|_| reaches_writer(words));
+    let namespace = rest.and_then(|it| it.iter().find_map(|it| Some(it.split_once('/')?.0)));
     if let Some(namespace) = namespace.map(str::to_owned) {
         add_option(words, "--namespace", &namespace);
     }
 }
 
-/// Sets how this process completes commands. Only the first call has an effect.
-pub fn set_completer(completer: Completer) {
-    COMPLETER.get_or_init(|| completer);
+/// Makes a command of a server outside Kubernetes select the Writer at `addresses`. The CLI then asks
+/// for the user's certificate, instead of using the `pyramid dev` in the reader's directory.
+pub fn add_writer(words: &mut Vec<String>, addresses: &str) {
+    if reaches_writer(words) {
+        add_option(words, "--writer", addresses);
+    }
+}
+
+/// Returns whether a server's command is about a stream or a subscription, and is not only mentioned.
+fn reaches_writer(words: &[String]) -> bool {
+    matches!(words, [program, group, _, _, ..] if program == "pyramid" && (group == "stream" || group == "sub"))
+}
+
+/// Sets the [`Completer`] of this process. Only the first call has an effect.
+pub fn set_completer(completer: impl Fn(&mut Vec<String>) + Send + Sync + 'static) {
+    COMPLETER.get_or_init(|| Box::new(completer));
 }
 
 /// Completes the commands of a message, so that they reach this instance from any shell.
@@ -149,8 +158,8 @@ pub fn complete_command(command: &str) -> String {
     edit(command, completer())
 }
 
-fn completer() -> Completer {
-    COMPLETER.get().copied().unwrap_or(|_| {})
+fn completer() -> &'static Completer {
+    COMPLETER.get().map_or(&|_| {}, Box::as_ref)
 }
 
 /// Works like [`complete`], with another completer than that of the process.

@@ -133,8 +133,14 @@ impl Entry {
     fn is_same_outbox(&self, other: &Self) -> bool {
         let has_own_entry =
             |it: &Self| it.report.database_id.is_empty() && it.report.error.is_empty();
+        // Two databases of `pyramid dev` have one identity if a test has copied a template.
+        let is_other_database = [self, other]
+            .iter()
+            .all(|it| it.report.host() == OutboxHost::Dev)
+            && self.report.database_name != other.report.database_name;
         self.tenant == other.tenant
             && self.cursor_name == other.cursor_name
+            && !is_other_database
             && (self.report.instance == other.report.instance
                 || !(has_own_entry(self) || has_own_entry(other)))
     }
@@ -310,8 +316,8 @@ impl<'a> Listing<'a> {
         let cursors = &*stream.cursors;
         let is_paused = cursors.get(PAUSE_CURSOR).is_some();
         let entries = entries.iter().filter(|it| !it.has_expired(stream));
-        // `pyramid dev` runs all of its outboxes itself. Any other identity is that of a database that
-        // was recreated, as tests do, or that is no longer among the flags.
+        // `pyramid dev` runs all of its outboxes itself. Any other cursor that it owns is that of a database
+        // that was recreated, as tests do, or that is no longer among the flags.
         let is_running = |it: &Entry| !it.has_gone() && !it.report.has_stopped;
         let dev = entries.clone().find(|it| {
             it.report.host() == OutboxHost::Dev && it.report.error != NOT_LISTED && is_running(it)
@@ -348,7 +354,7 @@ impl<'a> Listing<'a> {
         let silent = (cursors.after(CURSOR_PREFIX))
             .map_while(|(name, cursor)| Some((name, name.strip_prefix(CURSOR_PREFIX)?, cursor)))
             .filter(|(name, id, _)| is_database_id(id) && !reported.contains(name))
-            .filter(|(.., cursor)| !dev.is_some_and(|it| cursor.is_of_tenant(&it.tenant)))
+            .filter(|(.., cursor)| dev.is_none_or(|it| cursor.owner != it.reporter.identity()))
             .map(|(name, _, cursor)| {
                 let outbox = Outbox {
                     stream: stream.name.as_str(),

@@ -51,6 +51,18 @@ class Correct:
         pass
 
 
+class IgnoresDeletions(Correct):
+    def delete(self, db, payment):
+        pass
+
+
+class OnlyInserts(Correct):
+    """It ignores deletion events, so it fails on a second record of a deleted key."""
+
+    def apply(self, db, changes):
+        db.cursor().executemany("INSERT INTO payments VALUES (%s, %s)", [it for it in changes if it[1] is not None])
+
+
 class AppliesRefusedPushes(Correct):
     def refuse(self, db, records):
         with self.pool.connection() as other:
@@ -65,6 +77,22 @@ class RejectsDeletions(Correct):
 class DeletesFirst(Correct):
     def apply(self, db, changes):
         super().apply(db, sorted(changes, key=lambda it: it[1] is not None))
+
+
+class DeletesLast(Correct):
+    def apply(self, db, changes):
+        super().apply(db, sorted(changes, key=lambda it: it[1] is None))
+
+
+class StopsAtDeletion(Correct):
+    def apply(self, db, changes):
+        end = next((index + 1 for index, (_, cents) in enumerate(changes) if cents is None), None)
+        super().apply(db, changes[:end])
+
+
+class DeletesAll(Correct):
+    def delete(self, db, payment):
+        db.execute("DELETE FROM payments")
 
 
 class DeletesInRefusedPushes(AppliesRefusedPushes):

@@ -1,6 +1,7 @@
 """Copies and resets of a database with an outbox. Remedies follow the guides and the logged errors."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -12,8 +13,8 @@ from contextlib import contextmanager
 import psycopg
 
 from fixtures import PostgreSQLDatabase, StreamingStandby, code_blocks, program, run
-from harness import RECIPES
-from outbox import CANNOT_SEND, OUTBOX_TABLES, DatabaseTest, OutboxTest, from_guide
+from harness import RECIPES, ROOT
+from outbox import CANNOT_SEND, OUTBOX_TABLES, DatabaseTest, OutboxTest
 
 RESET = "the outbox was emptied or replaced, which destroys its unsent rows; new rows are sent under a new identity"
 
@@ -290,14 +291,15 @@ class Resets(DatabaseTest):
         self.assertEqual(self.pyramid("stream", "read", "orders", "--data-dir=new").split(), ["second"])
 
     def test_each_test_gets_only_its_own_records(self):
-        names = {"contextmanager": contextmanager, "json": json, "subprocess": subprocess, "tempfile": tempfile}
+        names = {"contextmanager": contextmanager, "json": json, "os": os, "subprocess": subprocess, "tempfile": tempfile}
         exec(code_blocks("docs/guides/develop-locally.md", "Test with a database")[0], names)
-        exec(from_guide("def publish_and_wait"), names)
+        exec(re.search(r"(?s)```python\n(.*?)```", (ROOT / "docs/guides/test-an-application.md").read_text())[1], names)
         self.start(sys.executable, RECIPES / "projection.py", env=self.db.environment())
         self.until("the handler has its table", lambda: self.db.value("SELECT to_regclass('totals')"))
         with self.db.connect() as db:
             for customer in ["ann", "bob", "eve"]:
                 with names["fresh_pyramid"](db, f"{self.db.url}?sslmode=disable"):
-                    names["publish_and_wait"](db, self.api, customer, json.dumps({"customer": customer, "cents": 1}))
+                    self.publish(json.dumps({"customer": customer, "cents": 1}))
+                    names["wait"]("dev-orders")
                     self.assertEqual(db.execute("SELECT * FROM totals").fetchall(), [(customer, 1)])
                     self.publish('{"customer":"left over","cents":1}')

@@ -72,6 +72,26 @@ class Wait(WaitTest):
             self.assert_applied(count, billing)
             self.assert_applied(count, accounting, "dev-invoices")
 
+    def test_copy_of_a_database_is_not_covered_by_its_original(self):
+        original = self.create_database("original")
+        self.consumer, handler = self.start_service("accounting")
+        flags = [f"--subscribe=orders={handler}", "--outbox=orders", outbox_url(original.url)]
+        publish = f"SELECT pyramid_publish('orders', value => '{ORDER}')"
+        dev = self.start_dev(*flags)
+        original.query(publish)
+        self.assert_applied(1)
+        dev.terminate()
+        dev.wait()
+        self.server.admin.query("CREATE DATABASE copy TEMPLATE original OWNER app")
+        copy = original.url.replace("/original", "/copy")
+        self.start_dev(*flags, "--outbox=orders", outbox_url(copy))
+        for count in range(3, 13, 2):
+            for url in [original.url, copy]:
+                self.run_command("psql", url, "--command", publish, check=True)
+            result = self.wait()["result"]
+            self.assertTrue(result == "OUTBOX_STOPPED" or invoice_count(self.consumer) == count, (result, count))
+        self.assertEqual(result, "OUTBOX_STOPPED")
+
     def test_outbox_that_has_not_reached_its_database_is_awaited(self):
         self.publish(ORDER)
         self.consumer, handler = self.start_service("accounting")

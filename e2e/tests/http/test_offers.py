@@ -1,7 +1,8 @@
 """Collects the commands that Pyramid offers, and runs each as it is copied.
 
 They run in a new shell without `pyramid` on its PATH, in the directory of a second `pyramid dev` that has the
-same names and the same problems. The first instance must change, and the second must not.
+same names and the same problems, and with the variables that select that instance.
+The first instance must change, and the second must not.
 """
 
 import json
@@ -48,8 +49,17 @@ class Application(BaseHTTPRequestHandler):
 
 
 def offers(text):
-    """Returns the commands in backticks that are more than a mention."""
-    return [it for it in re.findall("`([^`]*)`", text) if it.startswith(PYRAMID)]
+    """Returns the commands in backticks. Only a mention, which has no argument, may lack the program's path."""
+    commands = re.findall("`([^`]*)`", text)
+    incomplete = [it for it in commands if it.startswith("pyramid ") and not re.fullmatch("pyramid( [a-z][a-z-]*){1,2}( --until)?", it)]
+    assert not incomplete, text
+    return [it for it in commands if it.startswith(PYRAMID)]
+
+
+def texts(value):
+    """Returns all strings of a JSON value."""
+    below = value.values() if isinstance(value, dict) else value if isinstance(value, list) else []
+    return value if isinstance(value, str) else "\n".join(map(texts, below))
 
 
 class Instance:
@@ -66,7 +76,8 @@ class Instance:
         subscribe = f"--subscribe={SUBSCRIPTION}:{STREAM}=http://127.0.0.1:{server.server_port}/"
         command = [PYRAMID, "dev", "--segment-bytes=16MiB", subscribe, *FREE_PORTS]
         log = test.enterContext(self.log.open("w"))
-        test.addCleanup(test.enterContext(subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log)).kill)
+        self.process = test.enterContext(subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log))
+        test.addCleanup(self.process.kill)
         self.banner = test.until("it is ready", lambda: re.search("(?s)Pyramid is ready.*Ctrl-C", self.log.read_text()))[0]
         self.console = re.search(r"Console +(\S+)", self.banner)[1]
 
@@ -110,17 +121,21 @@ class Offers(TestCase):
     def setUp(self):
         super().setUp()
         self.first, self.second = self.both = Instance(self, "Ann's shop"), Instance(self, "other")
+        data = self.second.folder / ".pyramid"
+        writer, admin = (re.search(rf"{it} +(\S+)", self.second.banner)[1] for it in ("Writer", "Admin"))
+        self.variables = {"PATH": "/usr/bin:/bin", "PYRAMID_WRITER": writer, "PYRAMID_ADMIN": admin, "PYRAMID_TLS": f"{data}/tls",
+                          "PYRAMID_OBJECT_STORE": f"file:{data}/objects", "PYRAMID_KEK_FILE": f"{data}/kek"}
 
-    def paste(self, command):
+    def paste(self, command, code=0):
         """Runs a command on a terminal, answers its questions, and returns its output."""
         before = self.second.stored()
         terminal, device = pty.openpty()
         os.write(terminal, b"a reason\ny\n" if re.search(" sub (skip|move) ", command) else b"y\n")
-        result = subprocess.run(["/bin/sh", "-c", command], cwd=self.second.folder, env={"PATH": "/usr/bin:/bin"}, stdin=device,
+        result = subprocess.run(["/bin/sh", "-c", command], cwd=self.second.folder, env=self.variables, stdin=device,
                                 capture_output=True, text=True, timeout=self.deadline_seconds, check=False)
         os.close(terminal)
         os.close(device)
-        self.assertEqual(result.returncode, 0, result)
+        self.assertEqual(result.returncode, code, result)
         self.assertEqual(self.second.stored(), before, command)
         return result.stdout + result.stderr
 
@@ -141,6 +156,8 @@ class Offers(TestCase):
         self.assertEqual(self.first.console_commands(verb), set(offers(text)))
         if is_logged:
             self.assertEqual(offers(self.first.status()["streams"][0]["message"]), offers(text))
+            waited = self.first.run("sub", "wait", "--output=json", "--", SUBSCRIPTION).splitlines()
+            self.assertEqual([offers(texts(json.loads(waited[0]))), offers(waited[1])], [offers(text)] * 2)
             self.until("the log has the commands", lambda: self.first.logged_commands() == offers(text))
             self.assertEqual(offers(self.first.log.read_text())[-len(offers(text)):], offers(text))
         verbs = self.paste_all(text)
@@ -194,3 +211,17 @@ class Offers(TestCase):
         self.assertEqual(self.paste_all(self.first.run("stream", "append", "--", STREAM, "a")), ["stream grant"])
         self.first.append("a")
         self.assertEqual(self.first.run("stream", "read", "--", STREAM), "a\n")
+
+    def test_steps_after_a_recovery(self):
+        self.first.append("a")
+        self.first.process.terminate()
+        self.first.process.wait()
+        recovered = self.first.run("recover", "--data-dir=new", "--object-store=file:.pyramid/objects", "--kek-file=.pyramid/kek")
+        [verify] = offers(recovered)
+        self.assertIn("consumers: the subscriptions cannot be listed", self.paste(verify, code=4))
+        start = re.search("Or start a local Writer: (.*)", recovered)[1]
+        dev = subprocess.Popen(["/bin/sh", "-c", f"exec {start} {' '.join(FREE_PORTS)} --output=json"], cwd=self.second.folder,
+                               env={"PATH": "/usr/bin:/bin"}, stdout=subprocess.PIPE, stderr=self.log)
+        self.addCleanup(self.enterContext(dev).kill)
+        self.assertEqual(json.loads(dev.stdout.readline())["kek_file"], str(self.first.folder.resolve() / "new/kek"))
+        self.assertEqual(self.first.run("stream", "read", "--data-dir=new", "--", STREAM), "a\n")

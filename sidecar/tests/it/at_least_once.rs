@@ -371,7 +371,7 @@ async fn timeout_applies_to_each_request() {
     }
     let _pusher = test.start().await;
     let report = wait_for_report(writer, "a", "a timeout", |it| it.record_fails).await;
-    assert!(report.message.contains("--offset 3 "), "{report:?}");
+    assert!(report.message.contains("--offset 3`"), "{report:?}");
     assert_eq!(writer.inspect(stored), Some(3));
     test.wait_for_stored(4).await;
     test.assert_received([0, 1, 2, 3, 3, 3]);

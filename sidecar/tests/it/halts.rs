@@ -161,7 +161,7 @@ async fn only_a_position_below_the_first_offset_halts() {
     let _pusher = TestPusher::start(&writer, &application).await;
     let message = wait_for_state(&writer, "a", PushState::HaltedTrimmed).await;
     assert!(
-        message.contains("sub move s --stream a --from 1:1:6 --to 1:1:7 "),
+        message.contains("sub move s --stream a --from 1:1:6 --to 1:1:7`"),
         "{message}"
     );
     assert_halted(&writer, &application).await;

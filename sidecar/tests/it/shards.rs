@@ -485,7 +485,7 @@ async fn shard_in_another_history_holds_all_until_it_is_moved() {
         application.change(|state| state.database.positions.insert("a#2/4".to_owned(), foreign));
         let before = database(&application);
         let _pusher = TestPusher::start(&writer, &application).await;
-        let advice = format!("--from 1:{sibling}:1 --through 1 --to 1:5:OFFSET ");
+        let advice = format!("--from 1:{sibling}:1 --through 1 --to 1:5:OFFSET`");
         for cursor in SHARDS {
             wait_for_halt(&writer, cursor, PushState::HaltedEpochChanged, &advice).await;
         }
@@ -537,7 +537,7 @@ async fn one_move_ends_the_halts_of_all_trimmed_shards() {
     writer.trim("a", 8);
     let _pusher = TestPusher::start(&writer, &application).await;
     for cursor in &SHARDS[..3] {
-        let flags = "--from 1:1:2 --through 6 --to 1:1:8 ";
+        let flags = "--from 1:1:2 --through 6 --to 1:1:8`";
         wait_for_halt(&writer, cursor, PushState::HaltedTrimmed, flags).await;
     }
     add_move(&writer, 6, position(&writer, 1, 8));
@@ -554,7 +554,7 @@ async fn shard_without_records_halts_where_a_loss_starts() {
     }
     writer.change(|state| state.streams.get_mut("a").unwrap().lost = 8..16);
     let _pusher = TestPusher::start(&writer, &application).await;
-    let flags = "--from 1:1:8 --through 8 --to 1:1:16 ";
+    let flags = "--from 1:1:8 --through 8 --to 1:1:16`";
     wait_for_halt(&writer, "a#1/2", PushState::HaltedRecordsLost, flags).await;
 }
 

@@ -269,7 +269,7 @@ async fn follow_advice(writer: &FakeWriter, state: PushState) -> [String; 2] {
     let message = wait_for_state(writer, "a", state).await;
     let words = ["--from", "--to"].map(|flag| {
         message
-            .split(' ')
+            .split([' ', '`'])
             .skip_while(|word| *word != flag)
             .nth(1)
             .unwrap()
@@ -333,7 +333,7 @@ async fn suggested_move_gets_past_a_known_loss() {
     let _pusher = TestPusher::start(&writer, &application).await;
     wait_for_state(&writer, "a", PushState::HaltedRecordsLost).await;
     set_lost(&writer, 15..30);
-    let is_current = |report: &pb::StreamReport| report.message.contains("--to 1:1:30 ");
+    let is_current = |report: &pb::StreamReport| report.message.contains("--to 1:1:30`");
     wait_for_report(&writer, "a", "the end of the loss", is_current).await;
     assert_eq!(
         follow_advice(&writer, PushState::HaltedRecordsLost).await,
@@ -385,7 +385,7 @@ async fn move_needs_a_halt_and_a_target_in_the_stream() {
     .await;
     assert_halted(&writer, &application).await;
     writer.trim("a", 9);
-    let is_current = |report: &pb::StreamReport| report.message.contains("--to 1:1:9 ");
+    let is_current = |report: &pb::StreamReport| report.message.contains("--to 1:1:9`");
     wait_for_report(&writer, "a", "the new first offset", is_current).await;
     store_position(&application, position(&writer, 1, 9));
     application

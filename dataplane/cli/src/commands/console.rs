@@ -51,6 +51,7 @@ use self::signature::Signer;
 use crate::backend::{Backend, BackendArgs};
 use crate::connection::ChunkArgs;
 use crate::exit::MissingRoleError;
+use crate::offer;
 use crate::output::{Output, ignore_closed};
 use crate::signals::ShutdownSignal;
 
@@ -363,18 +364,23 @@ fn query<T: DeserializeOwned>(uri: &Uri) -> anyhow::Result<T> {
     Ok(parsed.map_err(RefusedError::invalid)?)
 }
 
+fn with_commands(mut value: Value) -> Json<Value> {
+    offer::complete_json(&mut value, "");
+    Json(value)
+}
+
 async fn status(State(monitor): State<Arc<Monitor>>) -> Json<Value> {
-    Json(monitor.status().await)
+    with_commands(monitor.status().await)
 }
 
 async fn streams(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Json<Value> {
-    Json(or_error(
+    with_commands(or_error(
         async { monitor.streams(&query(&uri)?).await }.await,
     ))
 }
 
 async fn stream(State(monitor): State<Arc<Monitor>>, uri: Uri) -> Json<Value> {
-    Json(or_error(
+    with_commands(or_error(
         async { records::describe(&monitor, &query(&uri)?).await }.await,
     ))
 }

@@ -59,8 +59,8 @@ fn stopped_dev_never_falls_back_to_another_writer() {
     ] {
         let name = directory.display();
         let expected = format!(
-            "error: `pyramid dev` is not running in {name}; start it with `pyramid dev --data-dir \
-             {name}`, or pass --writer; pass --namespace or --context to use a cluster\n"
+            "error: `pyramid dev` is not running in {name}; start it there with its usual \
+             flags, or pass --writer; pass --namespace or --context to use a cluster\n"
         );
         let mut remove = command();
         remove.args(["stream", "rm", "orders", "--yes"]);

@@ -80,11 +80,12 @@ pub(super) fn judge(
     let result = result.filter(|it| it.ticket.is_some_and(|it| it.covers(ticket)));
     let state = if outbox.is_paused {
         FlushState::Stopped
-    } else if flushed.is_some_and(|it| it.covers(ticket)) {
-        FlushState::Done
     } else if let Some(failure) = result.filter(|it| !it.error.is_empty()) {
+        // Another Pod's flush does not cover this one, which may have a copy of the database.
         outbox.error = (&failure.error, failure.cause());
         FlushState::Stopped
+    } else if flushed.is_some_and(|it| it.covers(ticket)) {
+        FlushState::Done
     } else if outbox.has_gone || outbox.error.0 == NOT_LISTED {
         if expects_sender {
             FlushState::Pending

@@ -323,7 +323,12 @@ async fn condition_needs_the_read_permission() {
     );
     for guess in ["present", "absent"] {
         let refused = session.append(conditional(&[guess], at(0))).await;
-        assert_eq!(refused, Err(Refusal::new(Reason::Denied, text.clone())));
+        let missing = Detail::MissingPermission(Box::new(pb::MissingPermission {
+            identity: TENANT_A.to_owned(),
+            permission: "read".to_owned(),
+        }));
+        let expected = Refusal::new(Reason::Denied, text.clone()).with_detail(missing);
+        assert_eq!(refused, Err(expected));
         session = Session::open(&mut tenant.calls).await;
     }
     assert_eq!(offsets(session.append(keyed(&["plain"])).await), (1, 2));

@@ -222,7 +222,7 @@ impl Monitor {
             self.status.send_replace(Some(json!({
                 "source": self.source.label(),
                 // The page makes its own commands from this one.
-                "command": commands::words(&complete_command("pyramid stream ls")),
+                "list_command": commands::words(&complete_command("pyramid stream ls")),
                 "keeps_address": matches!(self.source, Source::OwnDev(_)),
                 "manual": manual::paths(),
                 "problems": problems,

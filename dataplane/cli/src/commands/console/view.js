@@ -39,7 +39,7 @@ let parkingStreams = new Set();
 
 export const status = (signal) => api("status", {}, signal).then((it) => {
   document.getElementById("source").textContent = it.source ?? "";
-  listCommand = it.command ?? listCommand;
+  listCommand = it.list_command ?? listCommand;
   keepsAddress = it.keeps_address ?? keepsAddress;
   manualPages = it.manual ?? manualPages;
   if (Array.isArray(it.subscriptions)) parkingStreams = new Set(it.subscriptions.flatMap((one) => one.park_to ?? []));

@@ -32,11 +32,26 @@ impl Write for LogWriter {
     }
 }
 
-/// Adds the field to a line. A line of text starts with its time, and one of JSON with a brace.
+/// Adds the field to a line. A line of text starts with its time, and one of JSON with a brace. A
+/// command for copying must stay at the end of its line.
 fn with_outbox(line: &str, name: &str) -> String {
     let name = serde_json::Value::from(name);
-    match line.strip_prefix('{') {
-        Some(fields) => format!("{{\"outbox\":{name},{fields}"),
-        None => format!("{} outbox={name}\n", line.trim_end()),
+    match (line.strip_prefix('{'), line.split_once(" command=")) {
+        (Some(fields), _) => format!("{{\"outbox\":{name},{fields}"),
+        (None, Some((start, command))) => format!("{start} outbox={name} command={command}"),
+        (None, None) => format!("{} outbox={name}\n", line.trim_end()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_stays_at_the_end_of_its_line() {
+        assert_eq!(
+            ["1 a\n", "1 a command=b;\n"].map(|it| with_outbox(it, "c")),
+            ["1 a outbox=\"c\"\n", "1 a outbox=\"c\" command=b;\n"]
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Finds what is wrong with a stream, for `pyramid stream info` and the console.
 
 use pyramid_protocol::pb::v1::{self as pb, OutboxState};
-use pyramid_telemetry::commands::{Command, complete};
+use pyramid_telemetry::commands::Command;
 use serde_json::{Value, json};
 
 use super::erasures::progress_text;
@@ -79,7 +79,7 @@ pub(crate) fn outbox_json(outbox: &pb::OutboxStatus) -> Value {
     json!({
         "state": outbox.state().as_str_name().strip_prefix("OUTBOX_STATE_"),
         "summary": outbox.summary,
-        "message": complete(&outbox.message),
+        "message": outbox.message,
         "cursor": known(&outbox.cursor),
         "pod": known(&outbox.pod),
         "report_age_ms": outbox.report_age_ms,

@@ -84,7 +84,6 @@ struct HaltRow {
     position: Option<String>,
     accepted_offset: Option<u64>,
     safe_offset: Option<u64>,
-    #[serde(serialize_with = "crate::offer::serialize")]
     message: String,
 }
 

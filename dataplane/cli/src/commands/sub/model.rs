@@ -300,7 +300,6 @@ pub(super) struct StreamProgress {
     pub(super) lag_records: Option<u64>,
     pub(super) lag_seconds: Option<u64>,
     pub(super) position_source: Option<&'static str>,
-    #[serde(serialize_with = "crate::offer::serialize")]
     pub(super) message: String,
     // The status of a Subscription object lacks the remaining fields.
     pub(super) expiring_records: Option<u64>,
@@ -655,7 +654,7 @@ pub(super) mod tests {
         assert_eq!(add(SKIPS_MAX, 0).unwrap(), None);
         let error = add(SKIPS_MAX, 500).unwrap_err().to_string();
         assert!(
-            error.contains("`pyramid sub unskip billing --stream"),
+            error.contains("`pyramid sub status billing`, and remove one"),
             "{error}"
         );
     }

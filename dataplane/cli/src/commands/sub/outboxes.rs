@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use pyramid_protocol::outbox::PAUSE_CURSOR;
-use pyramid_telemetry::commands::complete;
 use serde_json::{Value, json};
 
 use super::model::{StoppedOutbox, Subscription};
@@ -55,7 +54,7 @@ pub(super) fn to_json(outbox: &StoppedOutbox) -> Value {
         "stream": outbox.stream,
         "state": outbox.state.as_str_name().strip_prefix("OUTBOX_STATE_"),
         "summary": outbox.summary,
-        "message": complete(&outbox.message),
+        "message": outbox.message,
     })
 }
 

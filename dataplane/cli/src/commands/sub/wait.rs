@@ -126,7 +126,7 @@ pub(super) async fn run(
         );
     };
     if output.format() == OutputFormat::Json {
-        output.json(&json)?;
+        output.advise(None::<&str>, [json])?;
     }
     Err(anyhow!("{}", escape_for_terminal(&message)))
 }

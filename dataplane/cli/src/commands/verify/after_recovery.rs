@@ -1,7 +1,6 @@
 //! `pyramid verify --after-recovery`: lists what is left to do, in the order in which to do it.
 
 use anyhow::ensure;
-use pyramid_telemetry::commands::complete;
 use pyramid_writer::recover::{AbandonedEpoch, Options, RecoveryReport, ReplacedWriter};
 use serde::Serialize;
 
@@ -51,7 +50,7 @@ impl Step {
     fn new(subject: &'static str, state: StepState, message: String, next_step: &str) -> Self {
         Self {
             state,
-            next_step: Some(complete(next_step)),
+            next_step: Some(next_step.to_owned()),
             ..Self::done(subject, message)
         }
     }

@@ -387,7 +387,10 @@ impl Model {
     /// Returns the position after a flag in the message of the status.
     fn advised(&self, flag: &str) -> Option<Position> {
         let message = self.delivery.status().message;
-        let token = message.split(' ').skip_while(|word| *word != flag).nth(1)?;
+        let token = message
+            .split([' ', '`'])
+            .skip_while(|word| *word != flag)
+            .nth(1)?;
         Some(token.parse::<PositionToken>().ok()?.0)
     }
 
