@@ -11,7 +11,7 @@ from harness import DEADLINE_SECONDS
 
 HANDLERS = Path(__file__).with_name("keyed_handlers.py")
 COMMAND, IMPORT_COMMAND = code_blocks("docs/guides/test-a-handler.md", "Test keys and deletion events")
-ACCEPTED, EFFECT = "Deletion events are accepted", "A deletion takes effect in order, and only with its push"
+ACCEPTED, EFFECT = "Deletion events are accepted", "A deletion has no effect out of order, on other keys, or when refused"
 COUNT_WRITES = """CREATE TABLE writes (id integer);
     CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO writes VALUES (NEW.id); RETURN NULL; END';
     CREATE TRIGGER note AFTER INSERT OR UPDATE ON payments FOR EACH ROW EXECUTE FUNCTION note()"""
@@ -37,9 +37,9 @@ class OwnRecords(TestCase):
             else:
                 yield rule
 
-    def assert_passes(self, command):
+    def assert_passes(self, command, handler="Correct"):
         """Returns the keys that shards have written, and those that they have deleted."""
-        self.assertEqual(list(self.problems("Correct", command)), [])
+        self.assertEqual(list(self.problems(handler, command)), [])
         self.assertEqual(self.test_app.wait(), 0, self.logged()[-3000:])
         self.assertLessEqual({ACCEPTED, EFFECT}, set(self.passed))
         written, deleted = (set(re.findall(rf"in a shard: (\d+) {it}", self.logged())) for it in ["written", "deleted"])
@@ -63,6 +63,16 @@ class OwnRecords(TestCase):
 
     def test_key_template_passes(self):
         self.assertGreater(len(self.assert_passes(COMMAND)), 100)
+
+    def test_count_that_a_deletion_raises_passes(self):
+        self.db.run_script(COUNT_WRITES.replace("INSERT OR UPDATE", "INSERT OR UPDATE OR DELETE"))
+        self.assert_passes(COMMAND.replace("FROM payments", "FROM writes"))
+
+    def test_sum_that_ignores_deletions_passes(self):
+        self.assert_passes(COMMAND.replace("count(*)", "coalesce(sum(cents), 0)"), "IgnoresDeletions")
+
+    def test_refused_record_of_a_deleted_key_passes(self):
+        self.assert_passes(COMMAND, "OnlyInserts")
 
     def test_records_of_a_stream_pass_with_new_keys(self):
         self.fill_stream(["1"])
@@ -94,7 +104,16 @@ class OwnRecords(TestCase):
         self.assert_first_failure("RejectsDeletions", ACCEPTED, "rejected")
 
     def test_reordered_deletion_fails(self):
-        self.assert_first_failure("DeletesFirst", EFFECT, "by 1 in one push, but by 0 in two pushes")
+        self.assert_first_failure("DeletesFirst", EFFECT, "by 1 in one push, but by 0 in separate pushes")
+
+    def test_deletion_of_a_later_record_fails(self):
+        self.assert_first_failure("DeletesLast", EFFECT, "by 1 in one push, but by 2 in separate pushes")
+
+    def test_lost_records_after_a_deletion_fail(self):
+        self.assert_first_failure("StopsAtDeletion", EFFECT, "by 0 in one push, but by 2 in separate pushes")
+
+    def test_deletion_of_other_keys_fails(self):
+        self.assert_first_failure("DeletesAll", EFFECT, "by 1, but its deletion event lowered it by 2")
 
     def test_deletion_in_a_refused_push_fails(self):
         self.assert_first_failure("DeletesInRefusedPushes", EFFECT, "was refused, but changed --count-command by -1")

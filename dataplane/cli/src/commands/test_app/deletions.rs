@@ -39,36 +39,86 @@ pub(super) async fn accepted(probe: &mut Probe) -> CheckResult {
     Ok(Verdict::Pass)
 }
 
+/// Deletes a key, creates it again, and creates another one. Each record first gets its own push.
+/// The same sequence with new keys must then have the same effect in one push.
 pub(super) async fn effects(probe: &mut Probe, setup: &Setup) -> CheckResult {
     if !probe.samples.has_deletions() {
         return Ok(Verdict::NotApplicable);
     }
     let mut stream = probe.started_stream(0).await?;
-    let counted = setup.count().await?;
-    let deleted = delete_in_one_push(probe, &mut stream).await;
-    deleted.map_err(Failure::unprepared)?;
-    let in_one_push = setup.count_since(counted).await?;
+    // An earlier deletion may have removed all data, which would hide that the next one does so too.
+    create_key(probe, &mut stream).await?;
 
-    let DeletedRecord { record, deletion } = probe.samples.deleted_record(Shard::WHOLE)?;
     let counted = setup.count().await?;
-    let delivered = probe.deliver_next("a record", &mut stream, &[record]).await;
-    delivered.map_err(Failure::unprepared)?;
+    let DeletedRecord { record, deletion } = create_key(probe, &mut stream).await?;
     let of_record = setup.count_since(counted).await?;
     refused_deletion(probe, setup, &mut stream, &deletion).await?;
-    let in_two_pushes = setup.count_since(counted).await?;
-
-    // Only a new key starts from the same state in both trials.
-    if !probe.samples.repeats_keys()
-        && of_record == Some(1)
-        && let Some((one, two)) = in_one_push.zip(in_two_pushes)
-        && one != two
-    {
+    // Only a new key has no other data, and starts from the same state in each trial.
+    if probe.samples.repeats_keys() || of_record != Some(1) {
+        return Ok(Verdict::Pass);
+    }
+    let of_pair = setup.count_since(counted).await?;
+    if let Some(change @ ..0) = of_pair {
         return Err(Failure::Broken(format!(
-            "a record and its deletion event changed --count-command by {one} in one push, but by \
-             {two} in two pushes"
+            "a record with a new key raised --count-command by 1, but its deletion event lowered \
+             it by {}",
+            1 - change
         )));
     }
+
+    // The copy violates a unique key if the application keeps the data of a deleted key.
+    let at = stream.at;
+    let copy = probe.push_of(&stream, at, &[(at.offset, record)], at.offset + 1)?;
+    send_faulty(probe, "a record of a deleted key", &mut stream, copy).await?;
+    let accepts_copy = stream.at != at;
+    create_key(probe, &mut stream).await?;
+    let of_sequence = setup.count_since(counted).await?;
+
+    let DeletedRecord { record, deletion } = probe.samples.deleted_record(Shard::WHOLE)?;
+    let what = "a record and its deletion event";
+    let pair = [record, deletion];
+    expect_same_effect(probe, setup, what, &mut stream, &pair, of_pair).await?;
+
+    let DeletedRecord { record, deletion } = probe.samples.deleted_record(Shard::WHOLE)?;
+    let other = probe.samples.deleted_record(Shard::WHOLE)?.record;
+    let (what, sequence) = if accepts_copy {
+        let what = "a record, its deletion event, the record again and a record of another key";
+        (what, vec![record.clone(), deletion, record, other])
+    } else {
+        let what = "a record, its deletion event and a record of another key";
+        (what, vec![record, deletion, other])
+    };
+    expect_same_effect(probe, setup, what, &mut stream, &sequence, of_sequence).await?;
     Ok(Verdict::Pass)
+}
+
+/// Delivers a record with a key, and returns it with its deletion event.
+async fn create_key(probe: &mut Probe, stream: &mut TestStream) -> Result<DeletedRecord, Failure> {
+    let created = probe.samples.deleted_record(stream.shard)?;
+    let records = std::slice::from_ref(&created.record);
+    let delivered = probe.deliver_next("a record", stream, records).await;
+    delivered.map_err(Failure::unprepared)?;
+    Ok(created)
+}
+
+/// Delivers records in one push, which must change the count as separate pushes did.
+async fn expect_same_effect(
+    probe: &mut Probe,
+    setup: &Setup,
+    what: &str,
+    stream: &mut TestStream,
+    records: &[pb::Record],
+    in_separate_pushes: Option<i128>,
+) -> Result<(), Failure> {
+    let counted = setup.count().await?;
+    deliver(probe, what, stream, records).await?;
+    match setup.count_since(counted).await?.zip(in_separate_pushes) {
+        Some((one, separate)) if one != separate => Err(Failure::Broken(format!(
+            "{what} changed --count-command by {one} in one push, but by {separate} in separate \
+             pushes"
+        ))),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Sends a deletion event in pushes that must have no effect, and then delivers it.

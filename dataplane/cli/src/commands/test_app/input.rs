@@ -2,7 +2,7 @@
 
 use std::io::BufReader;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use prost::Message as _;
 use pyramid_protocol::json::JsonRecord;
@@ -144,9 +144,12 @@ fn read_records(mut input: impl std::io::BufRead) -> anyhow::Result<Collected> {
             export.get_or_insert_default().marker(marker)?;
             continue;
         }
-        let record = JsonRecord::parse(line).with_context(|| {
-            format!(
-                "line {number} is not a record as `pyramid stream read --output json` prints it"
+        let record = JsonRecord::parse(line).map_err(|error| {
+            // The error's source repeats its text, and the parser sees only this line.
+            let reason = error.to_string().replace(" at line 1 column", " at column");
+            anyhow!(
+                "line {number} is not a record as `pyramid stream read --output json` prints it: \
+                 {reason}"
             )
         })?;
         if let Some(export) = &mut export {
@@ -170,7 +173,7 @@ mod tests {
 
     fn read(lines: &[&str]) -> Result<Vec<pb::Record>, String> {
         let samples = read_records(lines.join("\r\n\r\n").as_bytes());
-        samples.map(|it| it.records).map_err(|it| it.to_string())
+        samples.map(|it| it.records).map_err(|it| format!("{it:#}"))
     }
 
     #[test]
@@ -196,6 +199,13 @@ mod tests {
             let error = read(lines).unwrap_err();
             assert!(error.starts_with(expected), "{error}");
         }
+    }
+
+    #[test]
+    fn syntax_error_is_reported_once() {
+        let expected = "line 5 is not a record as `pyramid stream read --output json` prints it: \
+                        expected value at column 1";
+        assert_eq!(read(&[RECORDS, "coffee"]).unwrap_err(), expected);
     }
 
     #[test]

@@ -240,10 +240,11 @@ pub(super) const RULES: &[Rule] = &[
         check: |probe, _| Box::pin(deletions::accepted(probe)),
     },
     Rule {
-        name: "A deletion takes effect in order, and only with its push",
+        name: "A deletion has no effect out of order, on other keys, or when refused",
         fix: "Apply deletion events in the order of the records, and in the transaction that stores \
-              the position. If you write a push with one statement, drop a key's earlier records \
-              from it at the key's deletion.",
+              the position. Delete only the data of the event's key, and continue with the next \
+              record. If you write a push with one statement, drop a key's earlier records from it \
+              at the key's deletion, and keep its later ones.",
         needs: &[CountCommand],
         check: |probe, setup| Box::pin(deletions::effects(probe, setup)),
     },
