@@ -21,6 +21,8 @@ const CREATING: [&str; 3] = ["dev", "recover", "certificate"];
 /// The flags of a command that chooses its namespaces itself.
 const NAMESPACE_FLAGS: [&str; 3] = ["-n", "-A", "--all-namespaces"];
 
+const ROLE_KINDS: [&str; 3] = ["role", "rolebinding", "clusterrolebinding"];
+
 /// The fields of the JSON output that hold messages, or lists of them.
 const MESSAGE_FIELDS: [&str; 8] = [
     "advice",
@@ -92,6 +94,11 @@ pub(crate) fn complete_json(value: &mut Value, field: &str) {
 }
 
 fn complete(words: &mut Vec<String>, parser: &mut Command, program: &str, all: &[(&str, String)]) {
+    // An administrator grants a role, and has another kubeconfig than the user who lacks the role.
+    if matches!(&words[..], [_, verb, kind, ..] if verb == "create" && ROLE_KINDS.contains(&&**kind))
+    {
+        return;
+    }
     let has_namespace = words.iter().any(|it| NAMESPACE_FLAGS.contains(&&**it));
     let has = |wanted| all.iter().any(|(flag, _)| *flag == wanted);
     let name = words.first().cloned().unwrap_or_default();
@@ -205,6 +212,7 @@ mod tests {
         ];
         for (command, expected) in [
             ("pyramid sub ls", "/bin/p sub ls --context c --namespace n"),
+            ("kubectl create role a", "kubectl create role a"),
             ("kubectl get pwr -A", "kubectl get pwr -A --context c"),
             (
                 "helm upgrade --namespace s",

@@ -218,7 +218,8 @@ async fn check_stream_commands(cluster: &TestCluster) {
     assert_eq!(
         error,
         "error: stream orders not found in namespace shop; create it with `pyramid stream create \
-         orders`, or list streams with `pyramid stream ls`\n"
+         orders --namespace shop --context pyramid`, or list streams with `pyramid stream ls \
+         --namespace shop --context pyramid`\n"
     );
 
     let create = [
@@ -256,7 +257,10 @@ async fn check_stream_commands(cluster: &TestCluster) {
     let error = cluster
         .run(&["stream", "create", "other", "--chunk-bytes", "1"])
         .expect_failure(1);
-    assert!(error.contains("`kubectl edit pstr other`"), "{error}");
+    assert!(
+        error.contains("`kubectl edit pstr other --namespace shop --context pyramid`"),
+        "{error}"
+    );
 
     // An unknown context is reported, even for a qualified stream name.
     let mut other_context =
@@ -276,7 +280,7 @@ async fn check_stream_commands(cluster: &TestCluster) {
     assert_eq!(
         error,
         "error: stream shop/orders is not ready: NoDefaultWriter: there is no default \
-         Writer; run `pyramid install-check` to diagnose\n"
+         Writer; run `pyramid install-check --namespace shop --context pyramid` to diagnose\n"
     );
     let expected = "shop/orders is not ready: NoDefaultWriter: there is no default Writer\n";
     for prefix in ["", "or", "shop/or"] {
@@ -366,7 +370,7 @@ async fn check_reattached_records_are_kept(cluster: &TestCluster) {
     cluster.set_ready("old", "True", "Reattached", "").await;
     let error = CommandOutput::from(created.wait_with_output().unwrap()).stderr;
     assert!(
-        error.contains("`pyramid stream set-retention old --namespace shop`"),
+        error.contains("`pyramid stream set-retention old --namespace shop --context pyramid`"),
         "{error}"
     );
     assert_eq!(objects.get("old").await.unwrap().spec.retention, None);
@@ -400,7 +404,7 @@ fn install_check(cluster: &TestCluster) {
     assert_eq!(states.join(", "), expected, "{findings:#?}");
     let fix = findings.last().unwrap()["fix"].as_str().unwrap();
     assert!(
-        fix.ends_with("--set defaultWriter.spec.objectStore.bucket=BUCKET"),
+        fix.ends_with("--set defaultWriter.spec.objectStore.bucket=BUCKET --kube-context pyramid"),
         "{fix}"
     );
 }
@@ -429,7 +433,7 @@ async fn check_keys(cluster: &TestCluster) {
     let error = cluster.run(&["keys", "status"]).expect_failure(1);
     assert_eq!(
         error,
-        "error: the Writer has no leader; see `pyramid replica list`\n"
+        "error: the Writer has no leader; see `pyramid replica list --namespace shop --context pyramid`\n"
     );
 
     let writers: Api<Writer> = Api::namespaced(cluster.client.clone(), cluster.namespace);

@@ -51,6 +51,7 @@ pub(crate) async fn faults_are_visible_and_undo_no_deploy(cluster: &Cluster) -> 
         .await?;
     ensure!(!log.contains("WARN"), "a normal start logs:\n{log}");
 
+    services.wait_for_the_total().await?;
     services.break_the_outbox(&grants).await?;
     services.deploy_during_a_halt().await?;
     let system = Shop::system(cluster);
@@ -190,6 +191,17 @@ impl<'a> Services<'a> {
         let finding: Value = serde_json::from_str(&cluster.shell(&check).await?)?;
         ensure!((finding["state"] == "failed") == fails_check, "{finding}");
         self.ensure_ready().await
+    }
+
+    /// The checkout keeps publishing, so the projection must have at least the total from before the wait.
+    async fn wait_for_the_total(&self) -> anyhow::Result<()> {
+        let published = self.database.query("SELECT cents FROM shop").await?;
+        self.pyramid("sub wait orders-projector --timeout 2m")
+            .await?;
+        let sql = format!("SELECT coalesce(sum(cents), 0) >= {published} FROM totals");
+        let is_applied = self.database.query(&sql).await?;
+        ensure!(is_applied == "t", "the wait has returned early");
+        Ok(())
     }
 
     async fn ensure_ready(&self) -> anyhow::Result<()> {

@@ -62,8 +62,8 @@ pub(super) async fn check(cluster: &TestCluster) {
     );
     assert_eq!(
         sub(cluster, "pause projector").expect_failure(1),
-        "error: subscription shop/projector not found; list subscriptions with `pyramid sub ls -n \
-         shop`\n"
+        "error: subscription shop/projector not found; list subscriptions with `pyramid sub ls \
+         --namespace shop --context pyramid`\n"
     );
 }
 
