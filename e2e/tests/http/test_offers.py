@@ -137,7 +137,8 @@ class Offers(TestCase):
         os.close(device)
         self.assertEqual(result.returncode, code, result)
         self.assertEqual(self.second.stored(), before, command)
-        return result.stdout + result.stderr
+        offers(result.stderr)  # These are only for an interrupted command, but must be complete too.
+        return result.stdout
 
     def paste_all(self, text):
         """Also runs the commands that these commands offer. Returns the subcommands that have run."""
