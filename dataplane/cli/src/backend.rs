@@ -56,6 +56,7 @@ impl BackendArgs {
     /// Resolves the flags. Fails if they conflict, or if the selected `pyramid dev` is not running.
     pub(crate) fn resolve(self) -> anyhow::Result<Backend> {
         if self.selects_cluster()? {
+            self.cluster.remember();
             return Ok(Backend::Cluster(self.cluster));
         }
         Ok(Backend::Writer(Box::new(self.writer.target()?)))

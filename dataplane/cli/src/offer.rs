@@ -99,6 +99,10 @@ fn complete(words: &mut Vec<String>, parser: &mut Command, program: &str, all: &
     {
         return;
     }
+    // `kubectl config` helps to choose a context, so the given one may be wrong.
+    if matches!(&words[..], [_, verb, ..] if verb == "config") {
+        return;
+    }
     let has_namespace = words.iter().any(|it| NAMESPACE_FLAGS.contains(&&**it));
     let has = |wanted| all.iter().any(|(flag, _)| *flag == wanted);
     let name = words.first().cloned().unwrap_or_default();

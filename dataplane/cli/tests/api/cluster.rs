@@ -258,7 +258,7 @@ async fn check_stream_commands(cluster: &TestCluster) {
         .run(&["stream", "create", "other", "--chunk-bytes", "1"])
         .expect_failure(1);
     assert!(
-        error.contains("`kubectl edit pstr other --namespace shop --context pyramid`"),
+        error.contains("`kubectl edit pstr other --namespace shop`"),
         "{error}"
     );
 

@@ -131,7 +131,7 @@ async fn check_status(cluster: &TestCluster, id: u64, epoch: u64) {
         "name": "shop/projector", "state": "HALTED", "paused": false,
         "stream_count": 3, "pusher_count": 1, "lag_records": 2, "lag_seconds": 90, "message": "",
         "parked_records": 0, "parked_time_ms": null, "shard_count": 1,
-        "archived_only": false, "at_least_once": false, "park_to": null, "skips": [],
+        "stopped_outboxes": [], "archived_only": false, "at_least_once": false, "park_to": null, "skips": [],
         "omitted_stream_count": 2,
         "streams": [{
             "stream": "shop/orders", "pod": "web-0", "state": "HALTED_REJECTED", "stream_id": id,
@@ -361,7 +361,7 @@ async fn check_skips(cluster: &TestCluster, id: u64, epoch: u64) {
     assert_eq!(skip(0).code, Some(0));
     let error = skip(1).expect_failure(1);
     assert!(
-        error.contains("`pyramid sub unskip shop/projector --stream "),
+        error.contains("`pyramid sub status shop/projector --namespace shop --context pyramid`"),
         "{error}"
     );
 
