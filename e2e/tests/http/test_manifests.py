@@ -67,7 +67,7 @@ class Manifests(TestCase):
         for shards in [64, 1, 4]:
             self.save("app.yaml", subscription("billing", shards))
             self.assertEqual(self.shards(), {"billing": 2})
-        self.assertIn("restart, or run `pyramid sub scale billing --shards 64`", self.logged())
+        self.assertIn("restart, or run `pyramid sub scale billing --shards 64 --data-dir ", self.logged())
         self.assertIn("warning: subscription billing keeps its 2 shards", self.logged())
         dev.kill()
         dev.wait()
