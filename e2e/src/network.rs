@@ -54,7 +54,8 @@ pub async fn isolate() -> anyhow::Result<bool> {
             MARKER_FILE,
         ])
         .arg(std::env::current_exe()?)
-        .args(["--exact", &test, "--nocapture", "--color=never"])
+        .args(["--exact", &test, "--include-ignored"])
+        .args(["--nocapture", "--color=never"])
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
