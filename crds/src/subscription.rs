@@ -302,8 +302,8 @@ pub struct Skip {
     pub reason: String,
     /// If set, the entry names no record. Instead, an application that is halted at this entry's
     /// position, because the Stream does not contain it, continues at resumeAt. The command pyramid
-    /// sub move adds such an entry, and removes it once the Stream is delivered again. An entry that
-    /// stays also moves a database backup that is restored later.
+    /// sub move adds such an entry, and removes it once the Stream is delivered again. The entry
+    /// applies once, in the Pods that are running when it is added or its reason is changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_at: Option<ResumeAt>,
 }

@@ -8,7 +8,9 @@ mod fixed_headers;
 mod grpc;
 mod health_check;
 pub(crate) mod http;
+pub(crate) mod identity;
 pub(crate) mod negotiation;
+mod overlap;
 mod position_store;
 pub(crate) mod push_size;
 mod record_headers;
@@ -18,6 +20,7 @@ pub(crate) mod store_pacer;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use axum::http::Uri;
@@ -29,7 +32,7 @@ use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::Connect;
-use pyramid_sql::ticket::{self, SqlResponse};
+use pyramid_sql::ticket::{self, Checks, Outcome, SqlResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
@@ -43,6 +46,9 @@ use crate::application::push_size::{RequestLimit, records_that_fit};
 
 /// The default size limit of a push over HTTP, before it is converted to JSON.
 const HTTP_PUSH_BYTES: usize = 1 << 20;
+
+/// The nonce of the next push. All clients of a process share it, because their handlers may share a pool.
+static NEXT_NONCE: AtomicU32 = AtomicU32::new(0);
 
 /// Where and how an application receives pushes.
 ///
@@ -130,7 +136,18 @@ impl fmt::Display for Target {
     }
 }
 
-/// The reason why a push got no valid response. All but [`Error::PositionsLost`] are retried.
+/// A position which shows that an application has applied a stream's records under another name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OtherPosition {
+    /// Its name, without a shard.
+    pub(crate) name: String,
+    /// Whether it is in a stream of which this stream is a copy.
+    pub(crate) is_in_source: bool,
+    /// Whether the database has Pyramid's functions.
+    pub(crate) has_functions: bool,
+}
+
+/// The reason why a push got no valid response. The last three halt delivery, and the others are retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The application is not listening.
@@ -205,6 +222,15 @@ pub enum Error {
     /// The stream was rebuilt without the positions of its at-least-once subscriptions.
     #[error("the Writer has lost the subscription's positions; run `pyramid sub replay`")]
     PositionsLost,
+    /// A first push was refused, because it would apply records again.
+    #[error("the application has applied these records under the name {}", .0.name)]
+    AmbiguousStart(OtherPosition),
+    /// A response of `pyramid_finish` has the nonce of another push.
+    #[error(
+        "the handler has returned the response of another push, so it runs the statements of one \
+         push on different connections, as pool.query of node-postgres does"
+    )]
+    MixedConnections,
 }
 
 /// What a delivery must know about the handler of its pushes. The default describes an application's
@@ -257,7 +283,9 @@ impl From<&Error> for PushFailure {
             | Error::Corrupt
             | Error::NotReady { .. }
             | Error::Writer(_)
-            | Error::PositionsLost => Self::Failed,
+            | Error::PositionsLost
+            | Error::AmbiguousStart(_)
+            | Error::MixedConnections => Self::Failed,
         }
     }
 }
@@ -272,6 +300,13 @@ const TOO_LARGE: &str = "raise the application's limit on the size of a request"
 pub(crate) struct Oversized {
     /// The number of records to try instead, which is smaller.
     pub(crate) records_max: u64,
+}
+
+/// What a response is compared with.
+#[derive(Clone, Copy)]
+struct SentTicket {
+    nonce: u32,
+    stream_id: u64,
 }
 
 /// A push that is ready to be sent with its transport.
@@ -307,6 +342,12 @@ pub struct ApplicationClient {
     turns: Option<Arc<Semaphore>>,
     /// The Writer that has the positions, if the subscription is at-least-once.
     writer: Option<Client>,
+    /// What each ticket asks of the database besides the push.
+    checks: Option<Arc<Checks>>,
+    /// Whether the handler has ever returned a response of `pyramid_finish`.
+    uses_tickets: Arc<AtomicBool>,
+    /// Set by [`Error::MixedConnections`], until an administrator asks for a retry.
+    mixes_connections: watch::Sender<bool>,
 }
 
 #[derive(Clone, Debug)]
@@ -351,7 +392,38 @@ impl ApplicationClient {
             trial,
             turns,
             writer: None,
+            checks: None,
+            uses_tickets: Arc::default(),
+            mixes_connections: watch::Sender::new(false),
         })
+    }
+
+    /// Returns a client whose tickets have these checks.
+    pub(crate) fn with_checks(&self, checks: Checks) -> Self {
+        Self {
+            checks: Some(Arc::new(checks)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether the handler is known to pass its tickets to PostgreSQL.
+    #[must_use]
+    pub fn uses_tickets(&self) -> bool {
+        self.uses_tickets.load(Ordering::Relaxed)
+    }
+
+    /// Subscribes to whether a response has proved that the handler mixes its connections.
+    pub(crate) fn mixes_connections(&self) -> watch::Receiver<bool> {
+        self.mixes_connections.subscribe()
+    }
+
+    /// Trusts the handler again, which may have been replaced.
+    pub(crate) fn forget_mixed_connections(&self) {
+        self.mixes_connections.send_if_modified(std::mem::take);
+    }
+
+    pub(crate) fn address(&self) -> String {
+        self.target.to_string()
     }
 
     /// Returns a client whose [`Self::push`] is answered by `writer`, if that is set. Records must then
@@ -436,7 +508,8 @@ impl ApplicationClient {
             let result = Box::pin(position_store::handle(writer, request)).await;
             return result.map(response_with);
         }
-        self.send(self.encode(request, deadline)?, deadline).await
+        let (push, sent) = self.encode(request, deadline)?;
+        self.send(push, sent, deadline).await
     }
 
     /// Sends a push of `records` records, and learns the application's [`RequestLimit`] from the
@@ -447,8 +520,8 @@ impl ApplicationClient {
         records: u64,
         deadline: Duration,
     ) -> Result<Result<pb::PushResponse, Error>, Oversized> {
-        let push = match self.encode(request, deadline) {
-            Ok(push) => push,
+        let (push, sent) = match self.encode(request, deadline) {
+            Ok(encoded) => encoded,
             Err(error) => return Ok(Err(error)),
         };
         let bytes = push.len();
@@ -469,7 +542,7 @@ impl ApplicationClient {
             }
             Some(trial)
         };
-        let result = self.send(push, deadline).await;
+        let result = self.send(push, sent, deadline).await;
         let mut limit = self.request_limit.lock();
         let now = Instant::now();
         match &result {
@@ -502,11 +575,15 @@ impl ApplicationClient {
         &self,
         mut request: pb::PushRequest,
         deadline: Duration,
-    ) -> Result<EncodedPush<'_>, Error> {
+    ) -> Result<(EncodedPush<'_>, SentTicket), Error> {
         request.timeout_ms = timeout_ms(deadline);
-        let ticket = ticket::encode(&request);
+        let sent = SentTicket {
+            nonce: NEXT_NONCE.fetch_add(1, Ordering::Relaxed),
+            stream_id: request.next.unwrap_or_default().stream_id,
+        };
+        let ticket = ticket::encode(&request, sent.nonce, self.checks.as_deref());
         let ticket = ticket.ok_or(Error::Corrupt)?;
-        Ok(match &self.transport {
+        let push = match &self.transport {
             Transport::Grpc(client) => {
                 EncodedPush::Grpc(client, Box::new(pb::PushRequest { ticket, ..request }))
             }
@@ -515,12 +592,14 @@ impl ApplicationClient {
                 ticket,
                 body: http::encode(&request)?,
             },
-        })
+        };
+        Ok((push, sent))
     }
 
     async fn send(
         &self,
         push: EncodedPush<'_>,
+        sent: SentTicket,
         deadline: Duration,
     ) -> Result<pb::PushResponse, Error> {
         let result = match push {
@@ -536,24 +615,40 @@ impl ApplicationClient {
             deadline,
         })??;
         if let Some(PushResult::SqlResponse(text)) = &response.result {
-            return self.resolve_sql_response(text).map(response_with);
+            return self.resolve_sql_response(text, sent).map(response_with);
         }
         Ok(response)
     }
 
     /// Returns the result that a response of `pyramid_finish` stands for.
-    fn resolve_sql_response(&self, text: &str) -> Result<PushResult, Error> {
-        let SqlResponse { revision, result } =
-            ticket::parse_response(text).map_err(|advice| Error::Failed {
-                address: self.target.to_string(),
-                status: "a response".to_owned(),
-                message: truncate_reason(text.replace(char::is_control, " ")),
-                advice,
-            })?;
-        result.ok_or_else(|| Error::OutdatedSql {
-            address: self.target.to_string(),
-            advice: pyramid_sql::upgrade_advice(revision),
-        })
+    fn resolve_sql_response(&self, text: &str, sent: SentTicket) -> Result<PushResult, Error> {
+        self.uses_tickets.store(true, Ordering::Relaxed);
+        let SqlResponse {
+            revision,
+            outcome,
+            nonce,
+        } = ticket::parse_response(text).map_err(|advice| Error::Failed {
+            address: self.address(),
+            status: "a response".to_owned(),
+            message: truncate_reason(text.replace(char::is_control, " ")),
+            advice,
+        })?;
+        if nonce.is_some_and(|it| it != sent.nonce) {
+            self.mixes_connections.send_replace(true);
+            return Err(Error::MixedConnections);
+        }
+        match outcome {
+            Outcome::Result(result) => Ok(result),
+            Outcome::Outdated => Err(Error::OutdatedSql {
+                address: self.address(),
+                advice: pyramid_sql::upgrade_advice(revision),
+            }),
+            Outcome::Elsewhere { stream_id, name } => Err(Error::AmbiguousStart(OtherPosition {
+                name,
+                is_in_source: stream_id != sent.stream_id,
+                has_functions: true,
+            })),
+        }
     }
 }
 

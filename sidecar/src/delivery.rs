@@ -7,7 +7,8 @@
 //! | Subject | Modules |
 //! | --- | --- |
 //! | What the Writer has assigned | [`settings`], [`lease`] |
-//! | Records that cannot be delivered | [`halt`], [`halt_message`], [`skips`], [`parking`] |
+//! | Records that cannot be delivered | [`halt`], [`halt_message`], [`skips`], [`moves`], [`parking`] |
+//! | An application without a position | [`start`] |
 //! | When to try or check again | [`retry_delays`], [`position_checks`], [`claims`], [`application_health`] |
 //! | The positions of shards | [`resolver`], [`shard_group`] |
 
@@ -21,6 +22,7 @@ pub(crate) mod halt;
 pub(crate) mod halt_message;
 pub(crate) mod lease;
 mod machine;
+mod moves;
 mod parking;
 pub(crate) mod position_checks;
 mod publisher;
@@ -29,4 +31,5 @@ mod retry_delays;
 pub(crate) mod settings;
 pub(crate) mod shard_group;
 mod skips;
+mod start;
 pub(crate) mod worker;

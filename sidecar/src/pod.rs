@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use self::bootstrap::ConfigState;
 pub use self::config::{Config, Timing};
 use self::identity::CertificateManager;
+use crate::application::identity::workload_of;
 use crate::application::{FixedHeaders, HealthCheck, Target};
 use crate::error::Error;
 use crate::pusher::{
@@ -150,6 +151,7 @@ pub fn run_with(
             routes,
             subscriptions: config.subscriptions.iter().map(qualified_name).collect(),
             connect_application: environment.connect,
+            workload: workload_of(&config.pod_name).to_owned(),
             pod: config.pod_name,
             outboxes: config.outbox.into_iter().collect(),
             readiness: config.readiness,

@@ -253,6 +253,7 @@ pub fn run_with(
             subscriptions: names,
             connect_application,
             pod,
+            workload: String::new(),
             outboxes: config.outboxes,
             readiness,
             pushes_max,
@@ -285,6 +286,8 @@ pub(crate) struct PusherParts {
     pub(crate) subscriptions: Vec<Arc<str>>,
     pub(crate) connect_application: Arc<dyn Connect>,
     pub(crate) pod: String,
+    /// What the names of an application's Pods have in common. It is empty outside Kubernetes.
+    pub(crate) workload: String,
     pub(crate) outboxes: Vec<outbox::Config>,
     pub(crate) readiness: Readiness,
     pub(crate) pushes_max: usize,
@@ -341,7 +344,7 @@ pub(crate) async fn serve(
     watching.spawn(board.clone().log_stalls());
     let shares = MemoryShares::of(parts.memory_bytes);
     let budgets = shares.subscription_budgets(subscriptions.len());
-    for name in subscriptions {
+    for name in subscriptions.iter().cloned() {
         if readiness != Readiness::Local {
             let first_probe = FirstProbe {
                 subscription: Arc::clone(&name),
@@ -358,6 +361,8 @@ pub(crate) async fn serve(
             routes: routes.clone(),
             connect: Arc::clone(&parts.connect_application),
             pod: parts.pod.clone(),
+            workload: parts.workload.clone(),
+            subscriptions: subscriptions.clone(),
             board: board.clone(),
             metrics: metrics.clone(),
             // Each subscription has its own memory and push slots, so a hung application cannot
@@ -377,11 +382,10 @@ pub(crate) async fn serve(
             Ok(())
         });
     }
-    let limits = Arc::new(Limits::new(shares));
     let queries = PositionQueries::new(parts.connect_application);
     let service = local::LocalService {
         routes,
-        limits,
+        limits: Arc::new(Limits::new(shares)),
         board,
         queries,
         graceful_stop,

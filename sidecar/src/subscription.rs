@@ -17,6 +17,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::ApplicationClient;
+use crate::application::identity::HandlerIdentity;
 use crate::application::store_pacer::StorePacer;
 use crate::config::Timing;
 use crate::delivery::application_health::HealthMonitor;
@@ -47,6 +48,9 @@ pub(crate) struct SubscriptionTask {
     /// The transport to the application.
     pub(crate) connect: Arc<dyn Connect>,
     pub(crate) pod: String,
+    /// The name of the Pod's workload, and all of the Pod's subscriptions.
+    pub(crate) workload: String,
+    pub(crate) subscriptions: Vec<Arc<str>>,
     pub(crate) board: StatusBoard,
     pub(crate) metrics: Metrics,
     pub(crate) memory: ReadBudget,
@@ -124,6 +128,8 @@ impl SubscriptionTask {
             Some(turns) => Arc::new(Semaphore::new((turns as usize / 2).max(1))),
             None => Arc::clone(&self.retry_slots),
         };
+        let identity =
+            HandlerIdentity::new(&self.workload, application, &self.name, &self.subscriptions);
         let application =
             ApplicationClient::new(Arc::clone(&self.connect), application).map_err(|_invalid| {
                 Error::Application {
@@ -157,6 +163,7 @@ impl SubscriptionTask {
                 metrics: self.metrics.clone(),
             }),
             application,
+            identity,
             metrics: self.metrics.clone(),
             board: self.board.clone(),
             push_slots: Arc::clone(&self.push_slots),
@@ -197,6 +204,7 @@ pub(crate) struct WorkerSet {
     tasks: JoinSet<(Cursor, ParkedTotal)>,
     /// The worker that has exited since the last reconciliation. The Writer's total lags behind.
     exited: Option<(Cursor, ParkedTotal)>,
+    retry_token: String,
 }
 
 struct RunningWorker {
@@ -220,6 +228,7 @@ impl WorkerSet {
             running: BTreeMap::new(),
             tasks: JoinSet::new(),
             exited: None,
+            retry_token: String::new(),
         }
     }
 
@@ -272,6 +281,10 @@ impl WorkerSet {
             received_at,
             ..
         } = assigned;
+        if self.retry_token != assignment.retry_token {
+            self.retry_token.clone_from(&assignment.retry_token);
+            self.shared.application.forget_mixed_connections();
+        }
         let push_timeout = self.shared.timing.push_timeout;
         let is_http = self.shared.application.http().is_some();
         let unsupported = unsupported_reason(assignment, is_http);

@@ -14,6 +14,7 @@ use std::ops::Range;
 
 use anyhow::{bail, ensure};
 use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::origin::Origin;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset};
 use serde::{Deserialize, Serialize};
@@ -132,6 +133,10 @@ impl<'a> ExportPrinter<'a> {
 
     /// Prints a cursor, with the value that it had after the last record.
     pub(crate) fn cursor(&mut self, name: String, value: String) -> anyhow::Result<()> {
+        // An origin describes only the offsets of this stream.
+        if Origin::from_cursor(&name, &value).is_some() {
+            return Ok(());
+        }
         self.marker(&Marker::Cursor { name, value })
     }
 
@@ -173,6 +178,10 @@ impl<'a> ExportPrinter<'a> {
 pub(crate) struct ExportMetadata {
     pub(crate) cursors: Vec<pb::SetCursor>,
     pub(crate) notices: Vec<String>,
+    /// What the import copies, unless the export is of the same stream or names no id.
+    pub(crate) origin: Option<Origin>,
+    /// Whether the export has a record at each of its offsets.
+    pub(crate) is_gapless: bool,
 }
 
 /// Checks that the lines of an import are one whole export.
@@ -183,6 +192,9 @@ pub(crate) struct ExportChecker {
     /// Whether the export is of that stream, and so of a history that a recovery has abandoned. An
     /// outbox sends such records again by itself, so its records and cursors are left out.
     is_salvage: bool,
+    /// The name and the id of the exported stream, if that is another one.
+    source: Option<(String, u64)>,
+    record_count: u64,
     outbox_record_count: u64,
     phase: Phase,
     line_count: u64,
@@ -222,6 +234,7 @@ impl ExportChecker {
         self.count_line()?;
         ensure!(self.is_open(), NOT_AN_EXPORT);
         let is_left_out = self.is_salvage && pyramid_outbox::is_own_record(headers);
+        self.record_count += 1;
         self.outbox_record_count += u64::from(is_left_out);
         Ok(!is_left_out)
     }
@@ -235,9 +248,12 @@ impl ExportChecker {
         );
         self.metadata.notices.extend(marker.notice());
         match marker {
-            Marker::Start { stream_id, .. } if self.phase == Phase::Empty => {
+            Marker::Start { stream, stream_id } if self.phase == Phase::Empty => {
                 self.phase = Phase::Started;
                 self.is_salvage = stream_id.is_some() && stream_id == self.target_id;
+                self.source = stream_id
+                    .filter(|_| !self.is_salvage)
+                    .map(|id| (stream, id));
             }
             Marker::Start { .. } => {
                 bail!("an export starts within the input; import it separately")
@@ -246,18 +262,34 @@ impl ExportChecker {
             Marker::Gap { .. } | Marker::Warning { .. } => {}
             Marker::Cursor { name, .. }
                 if self.is_salvage && pyramid_protocol::outbox::is_outbox_cursor(&name) => {}
+            Marker::Cursor { name, value } if Origin::from_cursor(&name, &value).is_some() => {}
             Marker::Cursor { name, value } => self.metadata.cursors.push(pb::SetCursor {
                 name,
                 value: Some(value),
                 owner: None,
             }),
-            Marker::End { line_count, .. } => {
+            Marker::End {
+                first_offset,
+                next_offset,
+                line_count,
+            } => {
                 ensure!(
                     line_count == self.line_count,
                     "the export has {} lines instead of {line_count}; copy or export it again",
                     self.line_count
                 );
                 self.phase = Phase::Ended;
+                let ids = self.source.take().zip(self.target_id);
+                self.metadata.origin = ids.map(|((source, source_id), copy_id)| Origin {
+                    source,
+                    source_id,
+                    first_offset,
+                    next_offset,
+                    copy_id,
+                    copy_next_offset: None,
+                });
+                self.metadata.is_gapless =
+                    next_offset.checked_sub(first_offset) == Some(self.record_count);
             }
         }
         Ok(())

@@ -52,6 +52,7 @@ pub mod limits;
 mod log_id;
 pub mod offset;
 mod operator_term;
+pub mod origin;
 pub mod outbox;
 pub mod pb;
 pub mod records;

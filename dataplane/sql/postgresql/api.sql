@@ -41,6 +41,29 @@ BEGIN
     RETURN '1.' || replace(encode(convert_to(push::text, 'UTF8'), 'base64'), chr(10), '');
 END $$;
 
+-- Delivers a subscription's records again from its first start, and empties `tables` in the same
+-- transaction. Here and below, a name is SUBSCRIPTION, or SUBSCRIPTION:STREAM for one of its streams.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_replay(name text, VARIADIC tables regclass[] DEFAULT '{}') RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+-- include: check_schema.sql
+    -- The triggers of these tables may need the caller's search_path.
+    EXECUTE @schema@.pyramid_edit_replay(name, tables);
+END $$;
+
+-- Gives positions another name. Pushes with the old name fail from then on.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_rename(old_name text, new_name text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+-- include: check_schema.sql
+    PERFORM @schema@.pyramid_edit_rename(old_name, new_name);
+END $$;
+
+-- Lets a subscription start although this database has applied the same records under another name.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_start(name text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+-- include: check_schema.sql
+    PERFORM @schema@.pyramid_edit_start(name);
+END $$;
+
 -- pyramid_publish adds a record to the outbox, and returns its mark. A key that is not bytea is sent as its
 -- text. `headers` is a JSON object of strings. PostgreSQL chooses the overload with text for a value that has
 -- no type, such as a string literal.

@@ -26,7 +26,8 @@ DECLARE
     own_schema CONSTANT text := pg_catalog.quote_ident(pg_catalog.current_schema());
     -- Matches the names of Pyramid's tables and functions. The application's own may start with pyramid_ too.
     own_names CONSTANT text := '^pyramid_(outbox(_.*)*|positions(_pkey)*|publish|begin|finish|test_ticket|revision|grant|guard'
-        '|push_(begin|finish)|schema_(twins|refuse_twin|grant)|expire|may_wait|limit_transaction|store_positions|end_shared_session)$';
+        '|replay|rename|start|edit_(lock|replay|rename|start)|keep_start'
+        '|push_(begin|finish|start)|schema_(twins|refuse_twin|grant)|expire|may_wait|limit_transaction|store_positions|end_shared_session)$';
     search_path CONSTANT text := pg_catalog.current_setting('search_path');
     installed_revision integer;
     other_table record;
@@ -56,7 +57,13 @@ BEGIN
 
 -- include: schema.sql
 
+-- include: positions/table.sql
+
 -- include: positions/push.sql
+
+-- include: positions/start.sql
+
+-- include: positions/edit.sql
 
 -- include: positions/locks.sql
 

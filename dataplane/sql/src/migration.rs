@@ -43,9 +43,12 @@ const PARTS: &[(&str, &str)] = parts![
     "outbox/triggers.sql",
     "outbox/upgrade.sql",
     "outbox/wait.sql",
+    "positions/edit.sql",
     "positions/guard.sql",
     "positions/locks.sql",
     "positions/push.sql",
+    "positions/start.sql",
+    "positions/table.sql",
     "schema.sql",
 ];
 

@@ -41,11 +41,35 @@ struct Ticket<'a> {
     /// The cursors that get each position.
     positions: BTreeMap<String, Vec<&'a str>>,
     timeout_ms: u32,
+    nonce: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    checks: Option<&'a Checks>,
 }
 
-/// Returns the ticket of a push, or `None` if a position is invalid.
+/// What a ticket asks of the SQL beyond the push itself. Most tickets have none, because it costs
+/// the database more statements.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Checks {
+    /// Identifies the handler, and is stored with the position.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handler: Option<String>,
+    /// The other subscriptions of the same Pod. Their positions are never those of a former name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub siblings: Vec<String>,
+    /// The ids of the streams of which this stream is a copy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<String>,
+    /// The stream's first offset, if the subscription starts at the earliest record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_offset: Option<u64>,
+    /// How long `pyramid_begin` keeps its connection busy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pause_ms: Option<u32>,
+}
+
+/// Returns the ticket of a push, or `None` if a position is invalid. The response repeats `nonce`.
 #[must_use]
-pub fn encode(push: &pb::PushRequest) -> Option<String> {
+pub fn encode(push: &pb::PushRequest, nonce: u32, checks: Option<&Checks>) -> Option<String> {
     let token = |at: pb::Position| Position::try_from(at).ok().map(PositionToken);
     let cursors = push.positions.keys();
     let prefix = cursors.fold(push.cursor.as_str(), |it, other| common_prefix(it, other));
@@ -64,6 +88,8 @@ pub fn encode(push: &pb::PushRequest) -> Option<String> {
         next: token(push.next?)?,
         positions,
         timeout_ms: push.timeout_ms,
+        nonce: format!("{nonce:08x}"),
+        checks,
     };
     let encoded = BASE64_STANDARD.encode(serde_json::to_vec(&ticket).ok()?);
     Some(format!("{REVISION}.{encoded}"))
@@ -80,8 +106,26 @@ fn common_prefix<'a>(text: &'a str, other: &str) -> &'a str {
 pub struct SqlResponse {
     /// The revision that is installed in the database.
     pub revision: u32,
-    /// `Accepted` or `WrongOffset`, or `None` if the ticket needs a newer revision.
-    pub result: Option<PushResult>,
+    /// What `pyramid_begin` has decided.
+    pub outcome: Outcome,
+    /// The nonce of the ticket that `pyramid_begin` has read in the same transaction.
+    pub nonce: Option<u32>,
+}
+
+/// What `pyramid_begin` has decided about a push.
+#[derive(Debug, PartialEq)]
+pub enum Outcome {
+    /// `Accepted` or `WrongOffset`.
+    Result(PushResult),
+    /// The ticket needs a newer revision.
+    Outdated,
+    /// A first push was refused, because its records were applied under another name.
+    Elsewhere {
+        /// The id of the stream in the other position.
+        stream_id: u64,
+        /// The name of that position, without a shard.
+        name: String,
+    },
 }
 
 /// Returns the response in an HTTP body, if it has one. Frameworks send a text either as it is or as a
@@ -107,20 +151,33 @@ pub fn parse_response(text: &str) -> Result<SqlResponse, &'static str> {
     let (revision, outcome) = fields
         .and_then(|it| it.split_once(' '))
         .ok_or(RETURN_UNCHANGED)?;
-    let result = match outcome.split_once(' ') {
-        None if outcome == "outdated" => None,
-        None if outcome == "stored" => Some(PushResult::WrongOffset(pb::WrongOffset::default())),
+    let nonce = outcome.rsplit_once(" #");
+    let nonce = nonce.and_then(|(rest, it)| Some((rest, u32::from_str_radix(it, 16).ok()?)));
+    let outcome = nonce.map_or(outcome, |(rest, _)| rest);
+    let wrong_offset =
+        |stored| Outcome::Result(PushResult::WrongOffset(pb::WrongOffset { stored }));
+    let outcome = match outcome.split_once(' ') {
+        None if outcome == "outdated" => Outcome::Outdated,
+        None if outcome == "stored" => wrong_offset(None),
         Some(("stored", RENAMED_POSITION)) => return Err(USE_NEW_NAME),
-        Some(("stored", stored)) => Some(PushResult::WrongOffset(pb::WrongOffset {
-            stored: position(stored).map_err(|_| CORRECT_POSITION)?,
-        })),
-        Some(("accepted", next)) => Some(PushResult::Accepted(pb::Accepted {
+        Some(("stored", stored)) => wrong_offset(position(stored).map_err(|_| CORRECT_POSITION)?),
+        Some(("accepted", next)) => Outcome::Result(PushResult::Accepted(pb::Accepted {
             next: position(next).map_err(|_| RETURN_UNCHANGED)?,
         })),
+        Some(("elsewhere", other)) => {
+            let (stream_id, name) = other.split_once(' ').ok_or(RETURN_UNCHANGED)?;
+            Outcome::Elsewhere {
+                stream_id: stream_id.parse().map_err(|_| RETURN_UNCHANGED)?,
+                name: name.to_owned(),
+            }
+        }
         Some(_) | None => return Err(RETURN_UNCHANGED),
     };
-    let revision = revision.parse().map_err(|_| RETURN_UNCHANGED)?;
-    Ok(SqlResponse { revision, result })
+    Ok(SqlResponse {
+        revision: revision.parse().map_err(|_| RETURN_UNCHANGED)?,
+        outcome,
+        nonce: nonce.map(|(_, nonce)| nonce),
+    })
 }
 
 #[cfg(test)]
@@ -151,13 +208,18 @@ mod tests {
             timeout_ms: 30_000,
             ..pb::PushRequest::default()
         };
-        let ticket = encode(&push).unwrap();
+        let checks = Checks {
+            first_offset: Some(2),
+            ..Checks::default()
+        };
+        let ticket = encode(&push, 26, Some(&checks)).unwrap();
         let json = BASE64_STANDARD.decode(ticket.strip_prefix(&format!("{REVISION}.")).unwrap());
         assert_eq!(
             serde_json::from_slice::<Value>(&json.unwrap()).unwrap(),
             json!({
                 "prefix": "s:", "cursor": "é", "base": null, "next": "7:1:3", "timeout_ms": 30_000,
                 "positions": {"7:1:3": ["è#0/2"], "7:1:4": ["è#1/2"], "7:1:9": ["é"]},
+                "nonce": "0000001a", "checks": {"first_offset": 2},
             })
         );
     }
@@ -182,7 +244,7 @@ mod tests {
             timeout_ms: u32::MAX,
             ..pb::PushRequest::default()
         };
-        let ticket = encode(&push).unwrap();
+        let ticket = encode(&push, u32::MAX, None).unwrap();
         assert!(ticket.len() <= TICKET_BYTES_MAX, "{}", ticket.len());
         assert!(ticket.bytes().all(|it| it.is_ascii_graphic()));
     }
@@ -190,16 +252,24 @@ mod tests {
     #[test]
     fn response_has_a_revision_and_an_outcome() {
         let accepted = PushResult::Accepted(pb::Accepted { next: Some(at(3)) });
-        let wrong = |stored| Some(PushResult::WrongOffset(pb::WrongOffset { stored }));
-        for (outcome, result) in [
-            ("accepted 7:1:3", Some(accepted)),
-            ("stored 7:1:3", wrong(Some(at(3)))),
-            ("stored", wrong(None)),
-            ("outdated", None),
+        let wrong = |stored| Outcome::Result(PushResult::WrongOffset(pb::WrongOffset { stored }));
+        let elsewhere = Outcome::Elsewhere {
+            stream_id: 7,
+            name: "a #b:c".to_owned(),
+        };
+        for (text, outcome, nonce) in [
+            ("accepted 7:1:3 #1a", Outcome::Result(accepted), Some(26)),
+            ("stored 7:1:3", wrong(Some(at(3))), None),
+            ("stored #1a", wrong(None), Some(26)),
+            ("outdated", Outcome::Outdated, None),
+            ("elsewhere 7 a #b:c #1a", elsewhere, Some(26)),
         ] {
-            let response = parse_response(&format!("pyramid 12 {outcome}"));
-            let revision = 12;
-            assert_eq!(response, Ok(SqlResponse { revision, result }));
+            let expected = SqlResponse {
+                revision: 12,
+                outcome,
+                nonce,
+            };
+            assert_eq!(parse_response(&format!("pyramid 12 {text}")), Ok(expected));
         }
     }
 

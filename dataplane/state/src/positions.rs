@@ -1,7 +1,8 @@
 //! The positions that pushers have reported, as the log remembers them.
 //!
-//! They only serve to show the lag. A subscription has at most one per stream or shard, and its
-//! memory estimate includes them from the start, so that a report never makes State grow.
+//! They serve to show the lag, and to tell an emptied database from a new one. A subscription has at
+//! most one per stream or shard, and its memory estimate includes them from the start, so that a report
+//! never makes State grow.
 
 use std::sync::Arc;
 

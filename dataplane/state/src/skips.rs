@@ -110,7 +110,11 @@ impl Stream {
             if let Some(resume_at) = skip.resume_at {
                 // A move names a position that this stream does not contain, possibly with another
                 // id or from another history.
-                assigned.push(self.assigned_move(at, skip.to_offset, resume_at, state));
+                assigned.push(Skip {
+                    // A pusher tells a repeated move from the earlier one by its reason.
+                    reason: skip.reason.clone(),
+                    ..self.assigned_move(at, skip.to_offset, resume_at, state)
+                });
             } else if self.can_contain_record(at, state) {
                 // The rest of the range may hold new records.
                 let safe = self

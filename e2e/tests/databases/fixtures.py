@@ -27,6 +27,7 @@ HOST = "10.89.0.1"
 # The servers refuse to run as root.
 SERVER_USER = "nobody"
 CHANGE_GUIDE = "docs/guides/change-a-database.md"
+COPIED_SCRIPTS = Path(__file__).with_name("released")
 PACKAGES = ("postgresql pgbouncer mariadb-server-core mariadb-client iproute2 nftables jq "
             "ruby-rails ruby-pg puma php-cli php-pgsql php-laravel-framework")
 MARIADB_PROGRAMS = {"mysqld": "mariadbd", "mysql": "mariadb", "mysqldump": "mariadb-dump"}
@@ -100,8 +101,9 @@ class TestCase(harness.TestCase):
         return restart
 
     def rename(self, db, old, new):
-        """Replaces a prefix of the stored cursors, with the commands of the guide."""
-        commands = code_blocks(CHANGE_GUIDE, "Rename a subscription")[0]
+        """Replaces a prefix of the stored cursors. On PostgreSQL, it uses the script that users have copied from the guide."""
+        is_copied = db.dialect == "postgresql"
+        commands = (COPIED_SCRIPTS / "rename.txt").read_text() if is_copied else code_blocks(CHANGE_GUIDE, "Without PostgreSQL")[1]
         commands = re.sub("old=.*\nnew=.*", f"old={old}\nnew={new}", commands)
         self.run_command("sh", "-ec", commands, check=True)
         db.run_script((self.directory / "rename.sql").read_text())

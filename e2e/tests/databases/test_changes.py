@@ -6,7 +6,7 @@ import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from fixtures import CHANGE_GUIDE, MySQL, PostgreSQL, TestCase, code_blocks, positions_of
+from fixtures import CHANGE_GUIDE, MySQL, PostgreSQL, SQLiteDatabase, TestCase, code_blocks, positions_of
 from harness import RECIPES, ROOT
 
 GUIDE = (ROOT / "docs/guides/change-a-database.md").read_text()
@@ -93,19 +93,17 @@ class Changes(TestCase):
         self.until("each order is applied once", lambda: self.db.value("SELECT cents FROM totals") == 111)
 
     def test_replay_with_a_wrong_name_deletes_nothing(self):
-        [postgresql] = code_blocks(CHANGE_GUIDE, "Replay a stream")
-        mysql = re.sub("LOCK .*", "", postgresql).replace("split_part", "substring_index")
-        for server, script in [(PostgreSQL(self), postgresql), (MySQL(self), mysql)]:
-            db = server.create_database()
+        script = code_blocks(CHANGE_GUIDE, "Without PostgreSQL")[0]
+        for db in [MySQL(self).create_database(), SQLiteDatabase(self.directory / "db")]:
             db.migrate()
             db.query("CREATE TABLE invoices AS SELECT 1 AS cents")
-            db.query("INSERT INTO pyramid_positions VALUES ('shop/billing:shop/orders#0/2', '7:0:1'), ('shop/old:shop/orders', 'renamed')")
+            kept = {"shop/old:shop/orders": "renamed", "shop/billing:shop/orders-2": "8:0:1"}
+            db.query("INSERT INTO pyramid_positions VALUES ('shop/billing:shop/orders#0/2', '7:0:1'), " + ", ".join(map(repr, kept.items())))
             for wrong in ["typo", "old"]:
-                self.assertRaisesRegex(RuntimeError, "name_has_positions", db.run_script, script.replace("billing", wrong))
+                self.assertRaisesRegex(Exception, "name_has_positions", db.run_script, script.replace("billing", wrong))
             self.assertEqual(db.query("SELECT cents FROM invoices"), [(1,)])
             db.run_script(script)
-            self.assertEqual(db.query("SELECT cents FROM invoices"), [])
-            self.assertEqual(positions_of(db), {"shop/old:shop/orders": "renamed"})
+            self.assertEqual((db.query("SELECT cents FROM invoices"), positions_of(db)), ([], kept))
 
     def test_applied_refuses_what_a_recovery_has_lost(self):
         self.start_projection(PostgreSQL(self), "projection.py")

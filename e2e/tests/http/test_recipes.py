@@ -188,7 +188,7 @@ class Recipes(TestCase):
         self.until("the copies wait", lambda: "not ready" in self.pyramid("sub", "status", "repair"))
         self.pyramid("sub", "resume", "billing")
         ends = {cursor: self.api.get(f"/streams/{stream}").json()["next"] for stream, cursor in PARKING_CURSORS.items()}
-        self.until("the database is rebuilt", lambda: dict(rows("pyramid_positions")) == ends)
+        self.until("the database is rebuilt", lambda: dict(row[:2] for row in rows("pyramid_positions")) == ends)
         self.assertEqual(rows(), expected)
 
     def test_only_the_parking_stream_has_copies(self):
@@ -220,7 +220,7 @@ class Recipes(TestCase):
                 "--local-listen=127.0.0.1:0", "--ops-listen=127.0.0.1:0", "--store-dir=.pyramid/objects")]
 
         def is_applied(*streams):
-            positions = dict(db.execute("SELECT * FROM pyramid_positions").fetchall())
+            positions = dict(db.execute("SELECT name, position FROM pyramid_positions").fetchall())
             return all(positions.get(PARKING_CURSORS[it]) == self.api.get(f"/streams/{it}").json()["next"] for it in streams)
 
         pods = {1: start_pod(1)}

@@ -85,7 +85,7 @@ class Splits(Database):
         self.orders += orders
 
     def offsets(self):
-        rows = self.db.execute("SELECT * FROM pyramid_positions")
+        rows = self.db.execute("SELECT name, position FROM pyramid_positions")
         return {cursor.removeprefix("billing:"): int(position.split(":")[2]) for cursor, position in rows}
 
     def assert_exact_and_in_order(self):

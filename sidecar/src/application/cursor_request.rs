@@ -72,6 +72,11 @@ pub(crate) fn probe(key: &SubscribedStream, stream_id: StreamId) -> pb::PushRequ
 pub(crate) fn impossible_probe(key: &SubscribedStream, stream_id: StreamId) -> pb::PushRequest {
     let probe = probe(key, stream_id);
     let cursor = position_name(&probe.subscription, &probe.stream, Some(IMPOSSIBLE_SHARD));
+    with_cursor(probe, cursor)
+}
+
+/// Returns a [`probe`] of another cursor.
+pub(crate) fn with_cursor(probe: pb::PushRequest, cursor: String) -> pb::PushRequest {
     let positions = probe.next.map(|next| (cursor.clone(), next));
     pb::PushRequest {
         cursor,

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_protocol::origin::Origin;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_protocol::{Offset, Position, StreamId};
 use pyramid_runtime::Entropy;
@@ -28,6 +29,8 @@ pub(super) struct Inputs<'a> {
     pub(super) signals: Signals,
     pub(super) has_lease: bool,
     pub(super) has_retry_slot: bool,
+    /// Whether a response to any push of the subscription has proved that the handler is wrong.
+    pub(super) mixes_connections: bool,
     /// Whether records of the last read may have been erased since.
     pub(super) is_read_outdated: bool,
     /// The stream id and epoch that all shards of the stream have entered.
@@ -154,7 +157,8 @@ pub(super) enum Event {
     Pushed(FinishedPush),
     Parked(Rejection, Result<pb::Appended, Refusal>),
     Archived(ArchiveGoal, Result<ArchiveOutcome, String>),
-    Fetched(Purpose, StreamView),
+    /// The origins are fetched only for a halt.
+    Fetched(Purpose, StreamView, Vec<Origin>),
     Probed(Probe),
     Resolved(Result<Position, ShardFault>),
     Verified(Result<Option<Position>, RequestError>),

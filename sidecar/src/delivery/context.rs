@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pyramid_client::connection;
 use pyramid_protocol::StreamName;
+use pyramid_protocol::origin::Origin;
 use pyramid_protocol::pb::v1 as pb;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -11,6 +12,7 @@ use tokio::time::sleep;
 use super::application_health::HealthMonitor;
 use super::position_checks::CheckSchedule;
 use crate::application::ApplicationClient;
+use crate::application::identity::HandlerIdentity;
 use crate::application::negotiation::StreamView;
 use crate::application::store_pacer::StorePacer;
 use crate::config::Timing;
@@ -26,6 +28,7 @@ use crate::status::StatusBoard;
 pub(crate) struct WorkerContext {
     pub(crate) reads: SharedReads,
     pub(crate) application: ApplicationClient,
+    pub(crate) identity: HandlerIdentity,
     pub(crate) application_health: HealthMonitor,
     /// Limits the concurrent pushes to one application.
     pub(crate) push_slots: Arc<Semaphore>,
@@ -44,16 +47,35 @@ pub(crate) struct WorkerContext {
 impl WorkerContext {
     /// Fetches the leader's view of a stream. Fails with a message for the status.
     pub(super) async fn stream_view(&self, stream: &StreamName) -> Result<StreamView, String> {
+        let info = self.stream_info(stream).await?;
+        StreamView::try_from(&info).map_err(|no_id| no_id.to_string())
+    }
+
+    /// Fetches the leader's view of a stream, and the imports that have copied records into it.
+    pub(super) async fn stream_with_origins(
+        &self,
+        stream: &StreamName,
+    ) -> Result<(StreamView, Vec<Origin>), String> {
+        let info = self.stream_info(stream).await?;
+        let view = StreamView::try_from(&info).map_err(|no_id| no_id.to_string())?;
+        if info.cursor_count == 0 {
+            return Ok((view, Vec::new()));
+        }
+        let cursors = self.reads.context().client.list_cursors(stream.as_str());
+        let cursors = cursors.await.map_err(|error| describe(&error))?;
+        let origins = cursors
+            .iter()
+            .filter_map(|it| Origin::from_cursor(&it.name, &it.value));
+        let own = origins.filter(|it| it.copy_id == info.stream_id);
+        Ok((view, own.collect()))
+    }
+
+    async fn stream_info(&self, stream: &StreamName) -> Result<pb::StreamInfo, String> {
         let request = pb::GetStreamRequest {
             stream: stream.to_string(),
         };
-        match self.reads.context().client.get_stream(request).await {
-            Ok(info) => StreamView::try_from(&info).map_err(|no_id| no_id.to_string()),
-            Err(connection::Error::Refused(refusal)) => {
-                Err(format!("query the Writer: {}", refusal.message))
-            }
-            Err(error) => Err(error.to_string()),
-        }
+        let info = self.reads.context().client.get_stream(request).await;
+        info.map_err(|error| describe(&error))
     }
 
     /// Waits until the caller has stalled, while another stream could push but has no memory to read
@@ -68,4 +90,11 @@ impl WorkerContext {
             }
         }
     }
+}
+
+fn describe(error: &connection::Error) -> String {
+    if let connection::Error::Refused(refusal) = error {
+        return format!("query the Writer: {}", refusal.message);
+    }
+    error.to_string()
 }

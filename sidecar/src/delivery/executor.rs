@@ -9,20 +9,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use pyramid_client::{AppendSession, append, connection, read};
+use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
 use pyramid_protocol::{Position, StreamName};
 use pyramid_runtime::{Backoff, Reservation};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::action::{Action, Event, FinishedPush, Probe, Push, Slot};
+use super::action::{Action, Event, FinishedPush, Probe, Purpose, Push, Slot};
 use super::archive::{ARCHIVE_IS_LATE, ArchiveGoal, ArchiveOutcome};
 use super::context::WorkerContext;
 use super::machine::Delivery;
 use super::shard_group::GroupClient;
-use crate::application::SendResult;
+use super::start;
 use crate::application::adapter::Adapter;
 use crate::application::negotiation::PushSummary;
+use crate::application::{ApplicationClient, SendResult};
 use crate::memory::PushReservation;
 
 /// The pauses between the queries of a wait for the archive. A pusher may not read its parking stream,
@@ -42,6 +44,8 @@ pub(super) struct Executor {
     group: GroupClient,
     /// The handler of the pushes, if the subscription is at-least-once.
     adapter: Option<Box<Adapter>>,
+    /// Whether the application has accepted records with the handler's identity in their ticket.
+    has_stored_identity: bool,
     retry_slot: Option<OwnedSemaphorePermit>,
     /// The memory for the next push with records.
     reservation: Option<PushReservation>,
@@ -63,6 +67,7 @@ impl Executor {
             stream,
             group,
             adapter: adapter.map(Box::new),
+            has_stored_identity: false,
             retry_slot: None,
             reservation: None,
             turn: None,
@@ -108,9 +113,9 @@ impl Executor {
                 let _reservation = self.reservation.take_if(|_| summary.records() > 0);
                 let adapter = self.adapter.as_deref_mut();
                 let mut sending = pin!(send(
-                    &self.shared,
+                    &self.group,
                     adapter,
-                    &self.stream,
+                    &mut self.has_stored_identity,
                     request,
                     summary,
                     limit
@@ -132,11 +137,7 @@ impl Executor {
                 let outcome = Box::pin(self.await_archive(&goal)).await;
                 Event::Archived(goal, outcome)
             }
-            Action::Fetch(purpose) => {
-                let stream = Box::pin(self.shared.stream_view(&self.stream)).await;
-                let stream = stream.map_err(Into::into);
-                stream.map_or_else(Event::Failed, |stream| Event::Fetched(purpose, stream))
-            }
+            Action::Fetch(purpose) => Box::pin(self.fetch(purpose)).await,
             Action::Probe(position) => {
                 let probe = timeout(self.shared.timing.call_timeout, self.probe(position)).await;
                 Event::Probed(probe.unwrap_or(Probe::TimedOut))
@@ -258,6 +259,22 @@ impl Executor {
         Event::Acquired(slot)
     }
 
+    async fn fetch(&self, purpose: Purpose) -> Event {
+        let fetched = match purpose {
+            Purpose::RefusedRead { .. } | Purpose::Review(_) => {
+                self.shared.stream_with_origins(&self.stream).await
+            }
+            Purpose::FirstPush | Purpose::Gate => {
+                let stream = self.shared.stream_view(&self.stream).await;
+                stream.map(|stream| (stream, Vec::new()))
+            }
+        };
+        match fetched {
+            Ok((stream, origins)) => Event::Fetched(purpose, stream, origins),
+            Err(message) => Event::Failed(message.into()),
+        }
+    }
+
     /// Appends with the pusher's identity to the subscription's Writer.
     async fn append(&self, request: pb::AppendRequest) -> Result<pb::Appended, Refusal> {
         let options = append::Options {
@@ -303,15 +320,16 @@ impl Executor {
 
 /// Returns `None` if the adapter was suspended before it sent anything.
 async fn send(
-    shared: &WorkerContext,
+    group: &GroupClient,
     adapter: Option<&mut Adapter>,
-    stream: &StreamName,
+    has_stored_identity: &mut bool,
     mut request: pb::PushRequest,
     summary: PushSummary,
     limit: Duration,
 ) -> Option<FinishedPush> {
+    let shared = &*group.shared;
     // Another shard may have seen more of the stream.
-    let stream_next = shared.board.stream_next(stream).get();
+    let stream_next = shared.board.stream_next(&group.key.cursor.stream).get();
     request.stream_next_offset = request.stream_next_offset.max(stream_next);
     let records = summary.records();
     let started_at = Instant::now();
@@ -329,9 +347,24 @@ async fn send(
             result: Ok(result.transpose()?),
         });
     }
-    let application = &shared.application;
-    let result = application.push_within_limit(request, records, limit).await;
+    // A position of an earlier release, or of another port, gets the identity with its next records.
+    let checked = if summary.base.is_none() {
+        let settings = Arc::clone(&group.settings.borrow());
+        Some(Box::pin(start::first_push_client(shared, &group.key, &settings)).await)
+    } else {
+        let is_due = records > 0 && !*has_stored_identity;
+        is_due.then(|| Ok(shared.application.with_checks(shared.identity.checks())))
+    };
+    let result = match checked.map(|it| it.map(Box::new)).transpose() {
+        Ok(checked) => {
+            let application: &ApplicationClient = checked.as_deref().unwrap_or(&shared.application);
+            application.push_within_limit(request, records, limit).await
+        }
+        Err(error) => Ok(Err(error)),
+    };
     if let Ok(result) = &result {
+        let response = result.as_ref().ok().and_then(|it| it.result.as_ref());
+        *has_stored_identity |= records > 0 && matches!(response, Some(PushResult::Accepted(_)));
         shared.application_health.record_push(result);
         shared.metrics.pushed_records.inc_by(records);
     }

@@ -1,14 +1,15 @@
 //! Decides when a stream must halt until a user intervenes. This module performs no I/O.
 
 use bytes::Bytes;
+use pyramid_protocol::origin::Origin;
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{PushState, Reason, Refusal};
 use pyramid_protocol::{Offset, Position, StreamId};
 
 use super::parking::NotParked;
 use super::resolver::ShardFault;
-use crate::application::HandlerProperties;
 use crate::application::negotiation::StreamView;
+use crate::application::{HandlerProperties, OtherPosition};
 
 /// A halt, with what the pusher has found out since.
 #[derive(Debug)]
@@ -65,6 +66,10 @@ pub(crate) enum HaltReason {
     },
     /// The handler or its positions do not fit the subscription's shards.
     Shards(ShardFault),
+    /// The application has no position, but has applied the same records under another name.
+    AmbiguousStart(OtherPosition),
+    /// The handler runs the statements of one push on different connections.
+    MixedConnections,
     /// The next record that the application needs has been trimmed.
     Trimmed { stored: Position },
     /// The Writer knows that the next record is lost, and has failed to read it.
@@ -109,6 +114,8 @@ impl HaltReason {
             | Self::OtherShardPastLoss { .. }
             | Self::Shards(ShardFault::PositionsLost) => PushState::HaltedEpochChanged,
             Self::Shards(_) => PushState::HaltedShardMismatch,
+            Self::AmbiguousStart(_) => PushState::HaltedAmbiguousStart,
+            Self::MixedConnections => PushState::HaltedMixedConnections,
             Self::Trimmed { .. } => PushState::HaltedTrimmed,
             Self::RecordsLost { .. } => PushState::HaltedRecordsLost,
             Self::AheadOfStream { .. } => PushState::HaltedAheadOfStream,
@@ -122,6 +129,8 @@ impl HaltReason {
 pub(crate) struct HaltContext {
     /// The leader's latest view, from which the target of a move is suggested.
     pub(crate) stream: Option<StreamView>,
+    /// The imports into that stream.
+    pub(crate) origins: Vec<Origin>,
     /// The reason why the move that an administrator has recorded was not made.
     pub(crate) failed_move: Option<String>,
     /// The shards that the suggested move covers, if the stream has shards and they are known.
@@ -155,7 +164,10 @@ impl HaltedShards {
             HaltReason::Trimmed { stored } => (stored, 0..stream.first_offset.get()),
             HaltReason::RecordsLost { stored, end } => (stored, stored.offset.get()..end.get()),
             HaltReason::AheadOfStream { stored, next } => (stored, after(next)),
-            HaltReason::Rejected { .. } | HaltReason::Shards(_) => return None,
+            HaltReason::Rejected { .. }
+            | HaltReason::Shards(_)
+            | HaltReason::AmbiguousStart(_)
+            | HaltReason::MixedConnections => return None,
         };
         let mut found = Self {
             indexes: Vec::new(),

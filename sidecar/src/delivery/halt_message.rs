@@ -1,12 +1,15 @@
 //! Explains a halt or a failing record, and names the commands that end it. This module performs no
 //! I/O.
 
+use pyramid_protocol::origin::translate;
+use pyramid_protocol::shard::position_name;
 use pyramid_protocol::{Offset, Position, PositionToken};
 use pyramid_runtime::text::truncate;
 use pyramid_telemetry::commands::Command;
 use pyramid_telemetry::terminal::shell_quote;
 
 use crate::application::negotiation::StreamView;
+use crate::application::{self, OtherPosition};
 use crate::delivery::halt::{HaltContext, HaltReason};
 use crate::delivery::parking::MANUAL_PARKING_REASON;
 use crate::delivery::resolver::ShardFault;
@@ -18,6 +21,8 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 1000;
 /// The room that the commands leave for the cause. Names that are too long for that are replaced
 /// by placeholders, because a truncated name could be that of another stream.
 const CAUSE_BYTES_MIN: usize = 200;
+/// What stands for the names of the subscription and the stream then.
+const PLACEHOLDERS: (&str, &str) = ("NAME", "STREAM");
 /// The longest spelling of a key that a message shows.
 const SHOWN_KEY_BYTES_MAX: usize = 64;
 /// The procedure for every change of an application's database by hand.
@@ -81,7 +86,7 @@ pub(crate) fn failing_record_message(
 fn fit_names(key: &SubscribedStream, commands: impl Fn(&str, &str) -> String) -> String {
     let named = commands(&key.subscription, key.cursor.stream.as_str());
     if named.len() > MESSAGE_BYTES_MAX - CAUSE_BYTES_MIN {
-        commands("NAME", "STREAM")
+        commands(PLACEHOLDERS.0, PLACEHOLDERS.1)
     } else {
         named
     }
@@ -100,6 +105,17 @@ fn cause(halt: &HaltReason) -> String {
             loss(*safe)
         ),
         HaltReason::Shards(fault) => fault.to_string(),
+        HaltReason::AmbiguousStart(other) if other.is_in_source => format!(
+            "the application has no position in this stream, but the stream is a copy of records that \
+             it has applied as {}",
+            other.name
+        ),
+        HaltReason::AmbiguousStart(other) => format!(
+            "the application has no position under this subscription's name, but the same handler has \
+             applied the stream as {}",
+            other.name
+        ),
+        HaltReason::MixedConnections => application::Error::MixedConnections.to_string(),
         HaltReason::Trimmed { stored } => {
             format!("the application is at {stored}, but the next records were trimmed")
         }
@@ -150,6 +166,77 @@ fn key_advice(key: &[u8]) -> String {
     )
 }
 
+/// Names the statement for each thing that a missing position can mean.
+fn start_advice(subscription: &str, stream: &str, other: &OtherPosition) -> String {
+    let own = position_name(subscription, stream, None);
+    let old = if (subscription, stream) == PLACEHOLDERS {
+        "OLD_NAME:OLD_STREAM"
+    } else {
+        &other.name
+    };
+    if !other.has_functions {
+        return format!(
+            "; to continue after those records, rename that position to {own}; to apply all records \
+             again, delete that position; for both, follow {DATABASE_GUIDE}#without-postgresql"
+        );
+    }
+    let (old, new) = match old.split_once(':') {
+        Some((old, _)) if !other.is_in_source => (old, subscription),
+        Some(_) | None => (old, own.as_str()),
+    };
+    let literal = |name: &str| {
+        let name = name.replace(|it: char| it == '`' || it.is_control(), " ");
+        format!("'{}'", name.replace('\'', "''"))
+    };
+    let rename = format!(
+        "`SELECT pyramid_rename({}, {});`",
+        literal(old),
+        literal(new)
+    );
+    let start = format!("`SELECT pyramid_start({});`", literal(new));
+    let (continues, starts) = if other.is_in_source {
+        (
+            "to continue after those records",
+            "to apply all records again",
+        )
+    } else {
+        (
+            "if the subscription was renamed",
+            "if it is a second one that must get all records",
+        )
+    };
+    format!("; {continues}, run {rename} in the application's database; {starts}, run {start}")
+}
+
+/// Returns the offset in a copy at which an application continues, if that is known, and a warning.
+/// Returns `None` unless the stream is a copy of the one that `stored` is in.
+fn place_in_copy(stored: Position, context: &HaltContext) -> Option<(Option<Offset>, String)> {
+    let source_id = stored.stream_id.get();
+    let origins = &context.origins;
+    origins.iter().find(|it| it.source_id == source_id)?;
+    let (lowest, highest) = match &context.shards {
+        Some(shards) => (shards.from.offset, shards.through),
+        None => (stored.offset, stored.offset),
+    };
+    let translated = |offset: Offset| translate(origins, source_id, offset.get());
+    let Some((lowest, highest)) = translated(lowest).zip(translated(highest)) else {
+        let warning = "; the import is still running, or the copy has other records or gaps, so \
+                       replace OFFSET with that of the first record that the application lacks";
+        return Some((None, warning.to_owned()));
+    };
+    let warning = highest.uncopied.or(lowest.uncopied).map(|it| {
+        format!(
+            "; the copy lacks the old stream's offsets {} to {} (exclusive), so first import them, or \
+             correct your data",
+            it.start, it.end
+        )
+    });
+    Some((
+        Some(Offset::new(lowest.offset)),
+        warning.unwrap_or_default(),
+    ))
+}
+
 fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltContext) -> String {
     let by_hand = |change: &str| {
         if context.handler.has_database {
@@ -158,7 +245,16 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             "to continue with the records that the stream has,".to_owned()
         }
     };
+    let mut afterword = String::new();
     let (stored, lead_in, offset) = match *halt {
+        HaltReason::AmbiguousStart(ref other) => return start_advice(subscription, stream, other),
+        HaltReason::MixedConnections => {
+            let retry = Command::new("sub retry", subscription);
+            return format!(
+                "; take one connection for the whole push, then deploy that or run {retry}; records may \
+                 already be lost or repeated, so then replay the stream (follow {DATABASE_GUIDE})"
+            );
+        }
         HaltReason::Rejected {
             offset, ref key, ..
         } => {
@@ -179,11 +275,20 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         {
             return "; no action is needed, because the Writer has the position".to_owned();
         }
-        HaltReason::StreamRecreated { stored, .. } => (
-            stored,
-            by_hand("decide what to do with the old records"),
-            Some(Offset::START),
-        ),
+        HaltReason::StreamRecreated { stored, .. } => match place_in_copy(stored, context) {
+            Some((offset, warning)) => {
+                afterword = warning;
+                let lead_in = format!(
+                    "it is a copy of the old stream; to rebuild your data from it, replay it (follow \
+                     {DATABASE_GUIDE}); to continue after the records that were applied,"
+                );
+                (stored, lead_in, offset)
+            }
+            None => {
+                let lead_in = by_hand("decide what to do with the old records");
+                (stored, lead_in, Some(Offset::START))
+            }
+        },
         HaltReason::EpochChanged { stored, safe }
         | HaltReason::OtherShardPastLoss { past: stored, safe } => {
             let change = match safe {
@@ -218,6 +323,19 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
             (stored, by_hand("find the cause"), Some(next))
         }
     };
+    let command = move_advice(subscription, stream, halt, context, stored, offset);
+    format!("; {lead_in} run {command}{afterword}")
+}
+
+/// Returns the move from `stored` to `offset`, and what else it leaves out.
+fn move_advice(
+    subscription: &str,
+    stream: &str,
+    halt: &HaltReason,
+    context: &HaltContext,
+    stored: Position,
+    offset: Option<Offset>,
+) -> String {
     // While a stream is halted, a trim may pass the target of the move. The move then leaves out
     // the trimmed records too.
     let is_trim = matches!(halt, HaltReason::Trimmed { .. });
@@ -258,7 +376,7 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
         None => command.option("--from", PositionToken(stored)),
     };
     let command = command.option("--to", to);
-    format!("; {lead_in} run {command}{second_gap}")
+    format!("{command}{second_gap}")
 }
 
 #[cfg(test)]
@@ -511,6 +629,65 @@ mod tests {
         );
         let advice = "which ends the halt; or, to do without them, run `pyramid sub move s ";
         assert!(message.contains(advice), "{message}");
+    }
+
+    #[test]
+    fn ambiguous_start_names_a_statement_for_each_meaning() {
+        let long = format!("{}:a", "o".repeat(800));
+        for (name, is_in_source, rename, start) in [
+            ("it's:a", false, "('it''s', 's')", "('s')"),
+            ("s:old", true, "('s:old', 's:a')", "('s:a')"),
+            (&long, false, "('OLD_NAME', 'NAME')", "('NAME')"),
+        ] {
+            let halt = HaltReason::AmbiguousStart(OtherPosition {
+                name: name.to_owned(),
+                is_in_source,
+                has_functions: true,
+            });
+            let message = message("s", "a", &halt);
+            assert!(
+                message.contains(&format!("`SELECT pyramid_rename{rename};`")),
+                "{message}"
+            );
+            assert!(
+                message.ends_with(&format!("`SELECT pyramid_start{start};`")),
+                "{message}"
+            );
+        }
+    }
+
+    #[test]
+    fn move_into_a_copy_has_the_translated_offset() {
+        let stream = application::negotiation::tests::stream();
+        for (stored, is_complete, end) in [
+            ("6:1:112", true, "--to 7:2:12`"),
+            (
+                "6:1:125",
+                true,
+                "--to 7:2:20`; the copy lacks the old stream's offsets 120 to 125 (exclusive), so \
+                 first import them, or correct your data",
+            ),
+            (
+                "6:1:112",
+                false,
+                "the first record that the application lacks",
+            ),
+        ] {
+            let mut origins = crate::delivery::moves::tests::origins();
+            origins[0].copy_next_offset.take_if(|_| !is_complete);
+            let context = HaltContext {
+                stream: Some(stream),
+                origins,
+                ..HaltContext::default()
+            };
+            let halt = HaltReason::StreamRecreated {
+                stored: stored.parse::<PositionToken>().unwrap().0,
+                now: stream.stream_id,
+            };
+            let message = halt_message(&SubscribedStream::whole("s", "a"), &halt, &context);
+            assert!(message.ends_with(end), "{message}");
+            assert_eq!(message.contains("--to 7:2:OFFSET`"), !is_complete);
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pyramid_protocol::origin::Origin;
 use pyramid_protocol::{Offset, Position, Shard};
 use tokio::time::Instant;
 
@@ -24,10 +25,12 @@ use self::status::{Activity, Progress};
 use super::action::{Action, Effect, Event, Inputs, Purpose, Rejection, Signals, Slot};
 use super::claims::Claims;
 use super::halt::{Halt, HaltReason};
+use super::moves::PendingMoves;
 use super::parking::{FailureTimer, OmissionTracker};
 use super::position_checks::CheckCause;
 use super::retry_delays::RetryDelays;
 use super::settings::StreamSettings;
+use super::shard_group::RequestError;
 use crate::application::HandlerProperties;
 use crate::application::negotiation::StreamView;
 use crate::application::push_size::PushSize;
@@ -71,6 +74,9 @@ pub(super) struct Delivery {
     /// When the last push ended.
     pushed_at: Instant,
     claims: Claims,
+    moves: PendingMoves,
+    /// The imports into the stream, as of the last halt.
+    origins: Vec<Origin>,
     /// Whether a fault of the shards was given time to end since the position last changed.
     has_deferred_halt: bool,
     size: PushSize,
@@ -176,6 +182,8 @@ impl Delivery {
             needs_check: Some(CheckCause::Event),
             pushed_at: inputs.now,
             claims: Claims::default(),
+            moves: PendingMoves::default(),
+            origins: Vec::new(),
             has_deferred_halt: false,
             size: PushSize::new(),
             failures: Failures::NONE,
@@ -197,6 +205,15 @@ impl Delivery {
         }
         if !inputs.has_lease {
             return self.stand_by();
+        }
+        if inputs.mixes_connections {
+            return self.halt_on_handler();
+        }
+        if self
+            .halt()
+            .is_some_and(|it| it.reason == HaltReason::MixedConnections)
+        {
+            self.end_halt(inputs);
         }
         if let Some(action) = follow_up {
             return action;
@@ -227,11 +244,18 @@ impl Delivery {
         }
         self.failures.reset_if_recovered();
         self.follow_up = match event {
+            Event::Failed(RequestError {
+                other_position: Some(other),
+                ..
+            }) => self.refuse_start(other, inputs),
             Event::Failed(error) => {
                 self.failures.has_failed_request = error.is_application;
                 Some(self.back_off(error.message, inputs))
             }
-            Event::Fetched(purpose, stream) => self.handle_stream(purpose, stream, inputs),
+            Event::Fetched(purpose, stream, origins) => {
+                self.origins = origins;
+                self.handle_stream(purpose, stream, inputs)
+            }
             Event::Resolved(found) => self.handle_resolved(found, inputs),
             Event::Verified(actual) => self.handle_verified(actual, inputs),
             Event::MarkerChecked { is_missing } => self.handle_marker(is_missing),
@@ -367,6 +391,13 @@ impl Delivery {
         if !latest.is_reconfigured(&before) {
             return;
         }
+        // The application may have left the range of a new move, so its position is checked.
+        if self.moves.update(&before.skips, &latest.skips) {
+            self.needs_check = Some(CheckCause::Event);
+        }
+        if !inputs.has_lease {
+            self.moves = PendingMoves::default();
+        }
         // The next push finds the position, as it does after a lost response.
         self.claims.pending = None;
         // A rejection from before a retry must not halt the stream after it.
@@ -437,6 +468,8 @@ impl Delivery {
         // This report frees a revoked stream for its next holder.
         self.effects.push(Effect::ReportNow);
         self.phase = Phase::Standby;
+        // The next holder may make them.
+        self.moves = PendingMoves::default();
         self.progress.accepted = None;
         self.omissions.stand_by();
         self.suspend()

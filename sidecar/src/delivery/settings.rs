@@ -29,6 +29,9 @@ pub(crate) struct StreamSettings {
     pub(crate) start_from: StartFrom,
     /// The start that the Writer has stored, if any.
     pub(crate) start: Option<Position>,
+    /// Whether an application without a position has lost it, because the subscription has only one
+    /// database, and that has had a position in this stream.
+    pub(crate) has_had_position: bool,
     pub(crate) paused: bool,
     pub(crate) archived_only: bool,
     pub(crate) push_timeout: Duration,
@@ -72,6 +75,9 @@ impl StreamSettings {
                 StartFrom::Earliest | StartFrom::Unspecified => StartFrom::Earliest,
             },
             start: assigned.start.and_then(|it| it.try_into().ok()),
+            has_had_position: assigned.has_had_position
+                && assignment.mode() == pb::DeliveryMode::Exclusive
+                && !assignment.at_least_once,
             paused: assignment.paused,
             archived_only: assignment.archived_only,
             push_timeout: match assignment.push_timeout_ms {
@@ -107,6 +113,10 @@ impl StreamSettings {
             // The stream was created again, and so after the subscription has listed it.
             Some(_) => stream.next_offset = Offset::START,
             None => {}
+        }
+        // An emptied database needs the trimmed records too, so it must halt if there are any.
+        if self.has_had_position && self.stream_id == stream.stream_id.get() {
+            stream.first_offset = Offset::START;
         }
         if self.archived_only
             && self.start.is_none()
@@ -155,6 +165,7 @@ impl StreamSettings {
         }
 
         Self {
+            has_had_position: before.has_had_position,
             parked: before.parked,
             parked_records: before.parked_records,
             ..self.clone()
@@ -235,6 +246,22 @@ mod tests {
         pb::Skip {
             at: Some(at(offset)),
             ..pb::Skip::default()
+        }
+    }
+
+    #[test]
+    fn only_an_emptied_exclusive_database_starts_before_a_trim() {
+        let exclusive: Change = |all, _| all.set_mode(pb::DeliveryMode::Exclusive);
+        let emptied: Change = |_, one| one.has_had_position = true;
+        let at_least_once: Change = |all, _| all.at_least_once = true;
+        for (changes, offset) in [
+            (&[exclusive, emptied][..], 0),
+            (&[exclusive], 5),
+            (&[emptied], 5),
+            (&[exclusive, emptied, at_least_once], 5),
+        ] {
+            let stream = crate::application::negotiation::tests::stream();
+            assert_eq!(settings(changes).start_in(stream).offset.get(), offset);
         }
     }
 

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::try_join_all;
@@ -15,21 +16,25 @@ use parking_lot::Mutex;
 use pyramid_client::read::{self, ReadEvent};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Offset, Position, Shard, ShardCount, StreamId};
-use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::sync::{OnceCell, OwnedMutexGuard, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::application::cursor_request::{self, Reply};
 use crate::application::negotiation::{ProtocolViolation, StreamView};
-use crate::application::{self, ApplicationClient};
+use crate::application::{self, ApplicationClient, OtherPosition};
 use crate::delivery::archive::ARCHIVE_IS_LATE;
 use crate::delivery::context::WorkerContext;
 use crate::delivery::halt::{HaltReason, RefusalAction, classify_refused_read};
 use crate::delivery::resolver::{Resolver, ShardFault, SplitMarkers, Step, split_positions};
 use crate::delivery::settings::StreamSettings;
+use crate::delivery::start;
 use crate::subscribed_stream::SubscribedStream;
 
 /// The number of steps after which a search backs off. One without a race needs fewer than 32.
 const SEARCH_STEPS_MAX: usize = 64;
+
+/// How long a split waits while overlapping probes fail without a proof.
+const OVERLAP_SEARCH_TIME: Duration = Duration::from_secs(10);
 
 /// The positions of all shards, in the order of their indexes.
 pub(crate) type Survey = Result<Vec<Position>, ShardFault>;
@@ -44,6 +49,8 @@ pub(crate) struct ShardGroup {
     /// The shards that a split has left without a position, which the database no longer has.
     partial_splits: Mutex<BTreeMap<Shard, ShardFault>>,
     cache: Mutex<Cache>,
+    /// Set once the handler has had as many probes at once as the stream has shards.
+    overlap_test: OnceCell<()>,
     /// Announces that a reason for which shards halt together may have ended.
     progress: watch::Sender<u64>,
 }
@@ -153,6 +160,8 @@ pub(crate) struct RequestError {
     pub(crate) message: String,
     /// Whether the application is the cause, and not the Writer.
     pub(crate) is_application: bool,
+    /// Set if a first push was refused, which halts the delivery.
+    pub(crate) other_position: Option<OtherPosition>,
 }
 
 impl From<String> for RequestError {
@@ -160,21 +169,26 @@ impl From<String> for RequestError {
         Self {
             message,
             is_application: false,
+            other_position: None,
         }
     }
 }
 
 impl From<cursor_request::Error> for RequestError {
     fn from(error: cursor_request::Error) -> Self {
-        use application::Error::{PositionsLost, Writer};
+        use application::Error::{AmbiguousStart, PositionsLost, Writer};
         let is_writer = matches!(
             error,
             cursor_request::Error::Application(Writer(_) | PositionsLost)
         );
-        Self {
-            message: error.to_string(),
+        let mut converted = Self {
             is_application: !is_writer,
+            ..error.to_string().into()
+        };
+        if let cursor_request::Error::Application(AmbiguousStart(other)) = error {
+            converted.other_position = Some(other);
         }
+        converted
     }
 }
 
@@ -347,6 +361,8 @@ impl GroupClient {
                 Step::TestLeaf => self.query(leaf, stream_id).await?,
                 Step::Start => self.start().await?,
                 Step::Split { parent, at } => {
+                    let test = || self.test_overlap(stream_id);
+                    self.group.overlap_test.get_or_try_init(test).await?;
                     has_split = true;
                     self.split(parent, at).await?
                 }
@@ -364,8 +380,8 @@ impl GroupClient {
         let error = "the application's position keeps changing or is not stored, so it cannot be \
                      split yet; check that the handler commits";
         Err(RequestError {
-            message: error.to_owned(),
             is_application: true,
+            ..error.to_owned().into()
         })
     }
 
@@ -422,6 +438,32 @@ impl GroupClient {
                 .log_start(next, self.settings.borrow().start_reason());
         }
         Ok(reply)
+    }
+
+    /// Checks that the handler keeps overlapping pushes apart, before the shards send it records in that way.
+    async fn test_overlap(&self, stream_id: StreamId) -> Result<(), cursor_request::Error> {
+        let mixed = application::Error::MixedConnections;
+        if *self.application.mixes_connections().borrow() {
+            return Err(mixed.into());
+        }
+        if !self.application.uses_tickets() {
+            return Ok(());
+        }
+        let shards = self.key.cursor.shard.count().get() as usize;
+        let count = shards.min(self.shared.push_slots.available_permits());
+        let probe = cursor_request::impossible_probe(&self.key, stream_id);
+        let timeout = self.settings.borrow().push_timeout;
+        let application = &self.application;
+        let probing = application.probe_overlapping(&probe, count, timeout, OVERLAP_SEARCH_TIME);
+        match probing.await {
+            Err(error) if error == mixed => return Err(error.into()),
+            Err(error) => tracing::warn!(
+                stream = %self.key.cursor.stream, subscription = &*self.key.subscription,
+                "the handler fails if {count} pushes overlap; check it with `pyramid test-app`: {error}"
+            ),
+            Ok(()) => {}
+        }
+        Ok(())
     }
 
     async fn split(&self, parent: Shard, at: Position) -> Result<Reply, RequestError> {
@@ -511,8 +553,14 @@ impl GroupClient {
     async fn send(&self, request: pb::PushRequest) -> Result<Reply, RequestError> {
         let _turn = self.application.wait_for_turn(0).await;
         let _slot = self.shared.push_slots.acquire().await;
-        let push_timeout = self.settings.borrow().push_timeout;
-        let result = cursor_request::send(&self.application, request, push_timeout).await;
+        let settings = Arc::clone(&self.settings.borrow());
+        let application = if request.base.is_none() && settings.at_least_once.is_none() {
+            let client = Box::pin(start::first_push_client(&self.shared, &self.key, &settings));
+            client.await.map_err(cursor_request::Error::from)?
+        } else {
+            self.application.clone()
+        };
+        let result = cursor_request::send(&application, request, settings.push_timeout).await;
         self.shared.metrics.record_reply(&result);
         Ok(result?)
     }

@@ -14,8 +14,25 @@ pub(crate) struct Skips {
     ranges: Vec<SkippedRange>,
     /// The ranges in which only the records with one key are skipped.
     key_ranges: Vec<(SkippedRange, Bytes)>,
-    /// Ranges of halted positions, each with the position at which the application continues.
-    moves: Vec<(Position, Offset, Position)>,
+    moves: Vec<Move>,
+}
+
+/// A range of halted positions, with the position at which the application continues.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Move {
+    pub(crate) at: Position,
+    /// The offset after the last position.
+    pub(crate) end: Offset,
+    pub(crate) to: Position,
+    /// With another reason, it is another move.
+    pub(crate) reason: String,
+}
+
+impl Move {
+    pub(crate) fn contains(&self, position: Position) -> bool {
+        (self.at.stream_id, self.at.epoch) == (position.stream_id, position.epoch)
+            && (self.at.offset..self.end).contains(&position.offset)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +59,12 @@ impl Skips {
             match skip.resume_at.map(Position::try_from) {
                 None if skip.key.is_empty() => parsed.ranges.push(range),
                 None => parsed.key_ranges.push((range, skip.key.clone())),
-                Some(Ok(to)) => parsed.moves.push((at, end, to)),
+                Some(Ok(to)) => parsed.moves.push(Move {
+                    at,
+                    end,
+                    to,
+                    reason: skip.reason.clone(),
+                }),
                 Some(Err(_invalid)) => {}
             }
         }
@@ -132,16 +154,8 @@ impl Skips {
         self.moves.iter().any(|it| !before.moves.contains(it))
     }
 
-    /// Returns the position at which an application that is halted at `stored` continues.
-    pub(crate) fn move_from(&self, stored: Position) -> Option<Position> {
-        self.moves
-            .iter()
-            .filter(|(at, ..)| (at.stream_id, at.epoch) == (stored.stream_id, stored.epoch))
-            .filter(|(at, end, to)| (at.offset..*end).contains(&stored.offset) && *to != stored)
-            // If the target of a move lies within its own range, a second move may start there. The
-            // one that starts last applies.
-            .max_by_key(|(at, ..)| at.offset)
-            .map(|(.., to)| *to)
+    pub(crate) fn moves(&self) -> &[Move] {
+        &self.moves
     }
 }
 
@@ -169,6 +183,10 @@ mod tests {
 
     fn position(stream_id: u64, epoch: u64, offset: u64) -> Position {
         wire(stream_id, epoch, offset).try_into().unwrap()
+    }
+
+    fn move_from(skips: &Skips, stored: Position) -> Option<Position> {
+        crate::delivery::moves::find(skips.moves(), stored).map(|it| it.to)
     }
 
     fn skip(at: pb::Position, resume_at: Option<pb::Position>) -> pb::Skip {
@@ -268,9 +286,9 @@ mod tests {
             ..skip(wire(7, 2, 10), Some(wire(7, 3, 5)))
         };
         let skips = Skips::from_assignment(&[range]);
-        let is_moved = |offset| skips.move_from(position(7, 2, offset)).is_some();
+        let is_moved = |offset| move_from(&skips, position(7, 2, offset)).is_some();
         assert_eq!([9, 10, 12, 13].map(is_moved), [false, true, true, false]);
-        assert_eq!(skips.move_from(position(7, 3, 11)), None);
+        assert_eq!(move_from(&skips, position(7, 3, 11)), None);
     }
 
     #[test]
@@ -280,9 +298,12 @@ mod tests {
             skip(wire(7, 2, 11), Some(wire(0, 1, 0))),
         ]);
         assert_eq!(skips.offsets_max(position(7, 2, 10)), u64::MAX);
-        assert_eq!(skips.move_from(position(7, 2, 10)), Some(position(8, 1, 0)));
+        assert_eq!(
+            move_from(&skips, position(7, 2, 10)),
+            Some(position(8, 1, 0))
+        );
         for other in [position(7, 2, 11), position(7, 1, 10), position(8, 2, 10)] {
-            assert_eq!(skips.move_from(other), None, "{other}");
+            assert_eq!(move_from(&skips, other), None, "{other}");
         }
     }
 }

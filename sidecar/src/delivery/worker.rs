@@ -95,6 +95,7 @@ impl StreamWorker {
                 disconnects: shared.application.disconnects(),
                 mismatches: shared.board.mismatches(&key.subscription).subscribe(),
                 group_progress: group.progress(),
+                mixes_connections: shared.application.mixes_connections(),
             },
             reader: None,
             stamp,
@@ -253,6 +254,7 @@ impl StreamWorker {
                 .borrow()
                 .is_some_and(|it| reads.erasures.is_outdated(it)),
             has_retry_slot: self.executor.has_retry_slot(),
+            mixes_connections: *self.signals.mixes_connections.borrow_and_update(),
             open_gate: self.group.open_gate(),
             is_memory_contended: reads.budget.is_contended(),
             push_records_max: application
@@ -306,6 +308,7 @@ struct SignalReceivers {
     disconnects: watch::Receiver<u64>,
     mismatches: watch::Receiver<u64>,
     group_progress: watch::Receiver<u64>,
+    mixes_connections: watch::Receiver<bool>,
 }
 
 impl SignalReceivers {
@@ -325,6 +328,7 @@ impl SignalReceivers {
             Ok(()) = self.disconnects.changed() => {}
             Ok(()) = self.mismatches.changed() => {}
             Ok(()) = self.group_progress.changed() => {}
+            Ok(()) = self.mixes_connections.changed() => {}
             else => pending().await,
         }
     }

@@ -8,6 +8,7 @@ pub(crate) mod cursor;
 mod erase;
 mod erasures;
 mod loss;
+mod origin;
 mod permissions;
 pub(crate) mod problems;
 mod producer;

@@ -7,7 +7,7 @@ BEGIN
         SELECT oid::regprocedure AS signature, string_agg(settings, ' ' ORDER BY settings) AS settings
         FROM pg_proc JOIN (VALUES
             -- A role that can write to any other schema on the path could overload a built-in function.
-            ('push_.*|schema_.*|guard|test_ticket|outbox_(insert|spell|refuse_hex|order|dequeue|meter|expire_streams|set_target|start_afresh)|SENDING',
+            ('push_.*|edit_.*|keep_start|schema_.*|guard|test_ticket|outbox_(insert|spell|refuse_hex|order|dequeue|meter|expire_streams|set_target|start_afresh)|SENDING',
                 'SET search_path = pg_catalog, pg_temp'),
             -- The statistics of a queue are always out of date, and can make a full scan look cheap.
             ('outbox_(track|dequeue|set_target)|SENDING', 'SET enable_seqscan = off SET jit = off'),

@@ -1,11 +1,6 @@
--- The positions, and what pyramid_begin and pyramid_finish do. The functions keep the state of a push in the
+-- What pyramid_begin and pyramid_finish do. The functions keep the state of a push in the
 -- transaction's settings pyramid.*. A migration can replace the functions between pyramid_begin and
 -- pyramid_finish, so a new revision must keep the meaning of these settings.
-
-PERFORM @schema@.pyramid_create_table('pyramid_positions', $table$(
-    name text COLLATE "C" PRIMARY KEY,  -- The cursor of a push.
-    position text NOT NULL              -- STREAM_ID:EPOCH:OFFSET
-)$table$);
 
 -- Starts a push, and returns whether the handler must apply the push's records. If the result is false,
 -- the transaction can no longer write.
@@ -21,6 +16,7 @@ DECLARE
     matched boolean := false;
     positions jsonb;
     result record;
+    started record;
     ignored text;  -- An assignment costs a fraction of a PERFORM.
     outcome text := 'outdated';
 BEGIN
@@ -59,13 +55,20 @@ BEGIN
             SELECT jsonb_object_agg((push ->> 'prefix') || suffix, key) INTO positions
             FROM jsonb_each(push -> 'positions'), jsonb_array_elements_text(value) AS suffix;
         END IF;
-        result := @schema@.pyramid_store_positions((push ->> 'prefix') || (push ->> 'cursor'), push ->> 'base', positions);
-        matched := result.matched;
-        outcome := CASE WHEN matched THEN 'accepted ' || (push ->> 'next') ELSE concat_ws(' ', 'stored', result.stored) END;
+        IF push ->> 'base' IS NOT NULL AND push -> 'checks' IS NULL THEN
+            result := @schema@.pyramid_store_positions((push ->> 'prefix') || (push ->> 'cursor'), push ->> 'base', positions);
+            matched := result.matched;
+            outcome := CASE WHEN matched THEN 'accepted ' || (push ->> 'next') ELSE concat_ws(' ', 'stored', result.stored) END;
+        ELSE
+            started := @schema@.pyramid_push_start(push, positions);
+            matched := started.matched;
+            outcome := started.outcome;
+        END IF;
     END IF;
 
     -- A rollback, also to a savepoint, undoes these settings together with the position.
-    ignored := set_config('pyramid.outcome', outcome, true)
+    -- The nonce shows the pusher whether pyramid_finish has run in the transaction of this push.
+    ignored := set_config('pyramid.outcome', concat_ws(' #', outcome, push ->> 'nonce'), true)
         || set_config('pyramid.matched_push', CASE WHEN matched THEN push::text ELSE '' END, true)
         || set_config('pyramid.begun_at', timestamptz_send(statement_timestamp())::text, true)
         || set_config('pyramid.begun_in', '@schema@', true)
@@ -129,7 +132,7 @@ BEGIN
                 'the schema @schema@ lacks the position that pyramid_begin has stored. If the search_path can change, call pyramid_begin '
                 || 'and pyramid_finish with the name of their schema';
         END IF;
-        PERFORM set_config('pyramid.outcome', 'accepted ' || new_position, true);
+        PERFORM set_config('pyramid.outcome', concat_ws(' #', 'accepted ' || new_position, push ->> 'nonce'), true);
     END IF;
     ignored := set_config('pyramid.is_unfinished', 'off', true) || set_config('pyramid.accepted_offset', coalesce(accepted_offset, ''), true);
     RETURN concat_ws(' ', 'pyramid', '@revision@', current_setting('pyramid.outcome'));

@@ -132,6 +132,8 @@ impl Label for PushState {
         Self::HaltedRejected,
         Self::HaltedRecordsLost,
         Self::HaltedShardMismatch,
+        Self::HaltedAmbiguousStart,
+        Self::HaltedMixedConnections,
     ];
 
     fn text(self) -> &'static str {

@@ -505,6 +505,9 @@ fn shard_entry(
         parked_in_a_row: parked.parked_in_a_row,
         retry_hash: parked.retry_hash,
         parked_records: last.map_or(0, |it| it.parked_records),
+        // A position in an earlier stream of this name does not count.
+        has_had_position: last
+            .is_some_and(|it| it.accepted.is_some_and(|at| at.stream_id == it.stream_id)),
         ..Default::default()
     }
 }

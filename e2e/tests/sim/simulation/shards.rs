@@ -670,7 +670,6 @@ impl ShardSimulation {
         for push in std::mem::take(&mut self.late) {
             self.deliver(&push);
         }
-        // A move that stays declared would also apply to a restored position, without an undo.
         self.declare(Vec::new()).await?;
         self.backups.clear();
         self.settle().await

@@ -369,6 +369,8 @@ fn is_halt(state: PushState) -> bool {
         | PushState::HaltedAheadOfStream
         | PushState::HaltedRecordsLost
         | PushState::HaltedShardMismatch
+        | PushState::HaltedAmbiguousStart
+        | PushState::HaltedMixedConnections
         | PushState::HaltedRejected => true,
         PushState::Unspecified
         | PushState::Asking

@@ -7,6 +7,7 @@ use pyramid_protocol::{Offset, Position, PositionToken};
 
 use super::status::Activity;
 use super::{Delivery, Phase};
+use crate::application::OtherPosition;
 use crate::application::negotiation::{PushSummary, StreamView};
 use crate::delivery::action::{
     Action, Effect, Inputs, Probe, Purpose, Push, Rejection, RejectionCause, Slot,
@@ -15,7 +16,9 @@ use crate::delivery::archive::{ARCHIVE_IS_LATE, ArchiveGoal, ArchiveOutcome};
 use crate::delivery::halt::{
     Halt, HaltReason, HaltedShards, RefusalAction, check_against_leader, classify_refused_read,
 };
+use crate::delivery::moves::{self, OUTDATED_MOVE};
 use crate::delivery::parking::{NotParked, RejectedRecord, is_permanent};
+use crate::delivery::position_checks::CheckCause;
 use crate::read::buffer::{PushContent, ReadBuffer};
 use crate::status::{FailedPush, RetryCause};
 
@@ -33,6 +36,30 @@ impl Delivery {
         self.progress.activity = Activity::Asking;
         let stored = self.stored();
         self.phase = Phase::Halted { stored, halt };
+    }
+
+    /// Halts because the application has refused its first push. Each periodic check sends it again.
+    pub(super) fn refuse_start(
+        &mut self,
+        other: OtherPosition,
+        inputs: &Inputs<'_>,
+    ) -> Option<Action> {
+        if self.stored().is_some() {
+            self.forget_position();
+        }
+        self.needs_check = None;
+        self.pushed_at = inputs.now;
+        self.failures.has_failed_request = false;
+        self.enter_halt(Halt::reviewed(HaltReason::AmbiguousStart(other)));
+        None
+    }
+
+    /// Halts without sending anything more. The position is checked when the halt ends.
+    pub(super) fn halt_on_handler(&mut self) -> Action {
+        self.claims.pending = None;
+        self.needs_check = Some(CheckCause::Event);
+        self.enter_halt(Halt::reviewed(HaltReason::MixedConnections));
+        Action::IDLE
     }
 
     /// Ends the halt, if there is one.
@@ -276,7 +303,9 @@ impl Delivery {
             HaltReason::Rejected { offset, .. } if stored.offset < offset => {
                 self.store(Position { offset, ..stored })
             }
-            HaltReason::Rejected { .. } => Action::IDLE,
+            HaltReason::Rejected { .. }
+            | HaltReason::AmbiguousStart(_)
+            | HaltReason::MixedConnections => Action::IDLE,
             HaltReason::OtherShardPastLoss { .. } | HaltReason::Shards(_) => {
                 Action::Fetch(Purpose::Gate)
             }
@@ -328,12 +357,13 @@ impl Delivery {
             Some(recreated @ HaltReason::StreamRecreated { .. }) => recreated,
             Some(_) | None => reason,
         };
-        let requested = self.settings.skips.move_from(stored);
-        let obstacle = requested.and_then(|to| self.move_obstacle(to, stream));
-        let Some(to) = requested.filter(|_| obstacle.is_none()) else {
-            let mut halt = Halt::reviewed(reason);
-            halt.context.failed_move = obstacle;
-            return self.halt_in(stream, halt);
+        let to = match self.choose_move(stored, stream) {
+            Ok(to) => to,
+            Err(obstacle) => {
+                let mut halt = Halt::reviewed(reason);
+                halt.context.failed_move = obstacle;
+                return self.halt_in(stream, halt);
+            }
         };
         let mut halt = Halt::new(reason);
         halt.context.stream = Some(stream);
@@ -344,13 +374,42 @@ impl Delivery {
         Some(Action::Acquire(Slot::Push(Push { base, content })))
     }
 
-    /// Returns why the application cannot be moved to `to` now. Each review tries again.
-    fn move_obstacle(&self, to: Position, stream: StreamView) -> Option<String> {
+    /// Returns where the application continues, or else why a stored move is not made. Each review tries
+    /// again.
+    fn choose_move(
+        &self,
+        stored: Position,
+        stream: StreamView,
+    ) -> Result<Position, Option<String>> {
+        let all = self.settings.skips.moves();
+        // No backup is ever restored under a position in the Writer.
+        let pending = if self.handler.has_database {
+            self.moves.as_slice()
+        } else {
+            all
+        };
+        let to = match moves::find(pending, stored) {
+            Some(found) => moves::target(found, stored, stream, &self.origins),
+            None => {
+                let name = self.key.cursor.stream.as_str();
+                match moves::target_after_rename(stored, name, stream, &self.origins) {
+                    Some(to) => Ok(to),
+                    None if moves::find(all, stored).is_some() => Err(OUTDATED_MOVE),
+                    None => return Err(None),
+                }
+            }
+        };
+        let to = to.map_err(|obstacle| Some(obstacle.to_owned()))?;
         if !stream.contains(to) {
-            return Some(format!("the stream does not contain {}", PositionToken(to)));
+            return Err(Some(format!(
+                "the stream does not contain {}",
+                PositionToken(to)
+            )));
         }
-        let waits = self.settings.awaits_archive(stream, to.offset);
-        waits.then(|| ARCHIVE_IS_LATE.to_owned())
+        if self.settings.awaits_archive(stream, to.offset) {
+            return Err(Some(ARCHIVE_IS_LATE.to_owned()));
+        }
+        Ok(to)
     }
 
     /// Ends the halt if the push was a recorded move. A shard that is halted on a record only moves
@@ -361,6 +420,7 @@ impl Delivery {
             && !matches!(halt.reason, HaltReason::Rejected { .. })
         {
             self.end_halt(inputs);
+            self.moves.finish(from);
             self.effects.push(Effect::ForgetOtherShards);
             self.effects.push(Effect::Moved { from, to });
         }

@@ -75,6 +75,11 @@ impl Delivery {
         self.pushed_at = inputs.now;
         match found {
             Ok(position) => {
+                // One call in the database ends this halt for all streams and shards.
+                let reason = self.halt().map(|it| &it.reason);
+                if matches!(reason, Some(HaltReason::AmbiguousStart(_))) {
+                    self.check_all();
+                }
                 self.end_halt(inputs);
                 self.report_asking();
                 self.track_omissions(position);
@@ -153,6 +158,7 @@ impl Delivery {
     pub(super) fn resume_at(&mut self, position: Position, inputs: &Inputs<'_>) {
         let has_moved = self.stored() != Some(position);
         self.has_deferred_halt &= !has_moved;
+        self.moves.keep_at(position);
         match &mut self.phase {
             // The read may have entered a new epoch while the position has stayed. The buffer must
             // then stay as it is.

@@ -276,6 +276,9 @@ impl Delivery {
             )));
             return None;
         }
+        if let application::Error::AmbiguousStart(other) = error {
+            return self.refuse_start(other.clone(), inputs);
+        }
         if let application::Error::Writer(message) = error {
             // Only a new read finds out whether the stream has changed.
             self.release_buffer();

@@ -95,6 +95,7 @@ impl Delivery {
 
     fn explain(&self, reason: &HaltReason, mut context: HaltContext) -> String {
         context.handler = self.handler;
+        context.origins.clone_from(&self.origins);
         halt_message(&self.key, reason, &context)
     }
 

@@ -64,7 +64,7 @@ fn incident() -> impl Strategy<Value = Incident> {
         3 => (0..3_usize).prop_map(Skip),
         1 => (0..4_usize).prop_map(Trim),
         2 => (0..4_usize).prop_map(Recover),
-        2 => select(vec![TogglePause, ToggleLease]),
+        2 => select(vec![TogglePause, ToggleLease, ToggleMixing]),
     ]
 }
 
@@ -88,7 +88,7 @@ proptest! {
             }
             (0..steps).for_each(|_| model.step());
             // A long suspension would waste the rest of the script.
-            if matches!(incident, TogglePause | ToggleLease) {
+            if matches!(incident, TogglePause | ToggleLease | ToggleMixing) {
                 model.inject(incident);
             }
         }
@@ -391,6 +391,47 @@ fn lost_records_halt_until_the_advised_move() {
             to: at(1, 1)
         }));
     }
+}
+
+#[test]
+fn move_that_stays_does_not_move_a_restored_database() {
+    for shard in [Shard::WHOLE, first_of_two()] {
+        for disturbance in [ReleaseBuffer, RestartPusher] {
+            let mut model = model_with(shard, &[Good]);
+            model.run_until(is_idle);
+            for incident in [BackUp, Append(Good), Append(Good), Trim(2)] {
+                model.inject(incident);
+            }
+            for round in 0..2 {
+                model.run_until(|model| {
+                    let is_refused = model
+                        .delivery
+                        .status()
+                        .message
+                        .contains("applies only once");
+                    is_in(PushState::HaltedTrimmed)(model) && is_refused == (round > 0)
+                });
+                assert_eq!(model.database.position, Some(at(0, 1)));
+                model.inject(FollowAdvice);
+                model.run_until(is_in(PushState::Waiting));
+                model.inject(disturbance);
+                model.inject(Restore);
+            }
+        }
+    }
+}
+
+#[test]
+fn handler_that_mixes_connections_gets_nothing_until_a_retry() {
+    let mut model = model_with(Shard::WHOLE, &[Good]);
+    model.run_until(|model| matches!(model.action, Action::Reserve(_)));
+    model.inject(ToggleMixing);
+    for _ in 0..50 {
+        model.step();
+        assert!(is_idle(&mut model) && is_in(PushState::HaltedMixedConnections)(&mut model));
+    }
+    model.inject(ToggleMixing);
+    model.run_until(|model| model.database.records == [0]);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::batch::{AppendTotals, InputBatch, LineBatcher, PriorProgress, RecordTemplate};
 use super::conditional::{self, ConditionArgs};
-use super::cursor;
+use super::{cursor, origin};
 use crate::backend::BackendArgs;
 use crate::connection::{AccessMethod, explain, explain_refusal, get_stream};
 use crate::exit::UsageError;
@@ -200,6 +200,7 @@ pub(super) async fn run(
     }
     let (appender, written) =
         Appender::open(&client, &name, producer.as_deref(), first_run, access).await?;
+    Box::pin(origin::begin(&client, &name, input.export())).await;
     let mut batches = LineBatcher::new(input, template, written);
     let start = Instant::now();
     let mut totals = AppendTotals::default();
@@ -228,7 +229,9 @@ pub(super) async fn run(
         )),
         (AppendError::Refused(error), None) => error.context(format!("append to {name}")),
     })?;
-    let cursors = &batches.input.export().cursors;
+    let export = batches.input.export();
+    Box::pin(origin::finish(&client, &name, export, next_offset)).await;
+    let cursors = &export.cursors;
     Box::pin(cursor::import(
         &target,
         name.clone(),

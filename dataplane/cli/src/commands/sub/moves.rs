@@ -56,11 +56,20 @@ impl MovePlan {
                 finished.push(skip.clone());
             }
         }
+        // A stored move may be older than the halt, so a pending one replaces it.
+        let mut pending = Vec::new();
+        for (skip, state) in &mut self.moves {
+            if matches!(state, MoveState::Pending(_)) {
+                *skip = skip.clone().distinct_from(&status.skips);
+                pending.push(skip.clone());
+            }
+        }
         // The moves of an earlier failover would take up the room, or contradict the new ones.
         let is_obsolete = |skip: &Skip| {
             target_epoch(skip).is_some_and(|it| Some(it) != epoch)
                 || status.has_finished_move(skip)
                 || finished.iter().any(|it| skip.covers(it))
+                || pending.iter().any(|it| skip.covers(it))
         };
         let (obsolete, skips): (Vec<_>, _) = status.skips.iter().cloned().partition(is_obsolete);
         let mut changes: Vec<_> = obsolete.into_iter().map(Change::RemoveSkip).collect();
@@ -230,6 +239,16 @@ pub(super) mod tests {
         }
         step(&mut plan, &mut status);
         assert_eq!(status.skips, wanted);
+    }
+
+    #[test]
+    fn repeated_move_replaces_the_stored_one() {
+        let mut status = diverged(1);
+        for reason in ["failover", "failover (repeated)", "failover"] {
+            step(&mut MovePlan::new(&status, "failover"), &mut status);
+            let reasons: Vec<_> = status.skips.iter().map(|it| &it.reason).collect();
+            assert_eq!(reasons, [reason]);
+        }
     }
 
     #[test]

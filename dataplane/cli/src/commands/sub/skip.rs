@@ -113,11 +113,12 @@ To move an at-least-once subscription back, or to replace its lost positions, us
 
 A move accepts that the application's data no longer matches the stream. If that is not acceptable,
 rebuild the data instead. The move applies only while an application is halted at exactly --from,
-or between --from and --through, and counts as one of the subscription's 100 skips.
+or between --from and --through, and counts as one of the subscription's 100 skips. In a stream that
+was imported from an export, each shard continues after the records that it has applied.
 
-The command waits up to 60 s for delivery to continue, and then removes the move, which would also
-move a database backup that is restored later. A Pod that was away halts again; repeat the command.
-If delivery does not continue, the move stays, and the command prints how to remove it.")]
+A move applies once, in the Pods that are running now. It never moves a backup that is restored
+later. If a Pod starts later and halts, repeat the command. The command waits up to 60 s for delivery
+to continue, and then removes the move. Otherwise, it prints how to remove the move.")]
 pub(super) struct MoveArgs {
     #[command(flatten)]
     target: StreamArgs,
@@ -647,19 +648,24 @@ pub(super) async fn move_position(
     }) {
         notices.push(format!(
             "warning: no application is reported as halted at {from} by a position that the stream \
-             lacks; the move has no effect until one is"
+             lacks; the move has an effect only if a running Pod is there"
         ));
     }
     let positions = format!("{} to {to} in stream {stream}", skip.origin());
     let question = format!("Move subscription {name} {positions}?");
-    let changed = target
-        .add(&skip, &notices, (!yes).then_some(&question))
-        .await?;
-    // A wider move may already cover this one.
-    let stored = target.subscription.skips.iter().find(|it| it.covers(&skip));
-    let stored = stored.unwrap_or(&skip).clone();
-    let removed = Box::pin(target.finish_move(&stored)).await;
-    let text = describe_move(&target.subscription.summary, &stored, &positions, removed);
+    notices.iter().for_each(|notice| print_notice(notice));
+    if !yes {
+        confirm(&question).await?;
+    }
+    // A stored move may be older than the halt, so this one replaces it.
+    let stored = &target.subscription.skips;
+    let skip = skip.distinct_from(stored);
+    let replaced = stored.iter().filter(|it| it.covers(&skip)).cloned();
+    let changes = replaced.map(Change::RemoveSkip);
+    let change = Change::All(changes.chain([Change::AddSkip(skip.clone())]).collect());
+    let changed = target.client.update(&name, &change).await?;
+    let removed = Box::pin(target.finish_move(&skip)).await;
+    let text = describe_move(&target.subscription.summary, &skip, &positions, removed);
     let json = json!({ "changed": changed, "removed": removed, "skip": skip.to_json() });
     output.advise(text.lines(), [name.to_json(&json)])
 }
@@ -674,9 +680,9 @@ fn describe_move(summary: &Summary, skip: &Skip, positions: &str, is_removed: bo
         );
     }
     format!(
-        "subscription {name} has the move {positions}, but it is not known to be finished\n{}\nThe \
-         move would also apply to a database backup that is restored later. Once the stream is \
-         delivered again, remove it with {}.",
+        "subscription {name} has the move {positions}, but it is not known to be finished\n{}\nIf a \
+         Pod starts later and halts there, run this command again. Once the stream is delivered \
+         again, remove the move with {}.",
         next_steps(summary),
         skip.unskip_command(name)
     )

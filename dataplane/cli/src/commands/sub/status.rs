@@ -279,7 +279,7 @@ fn status_lines(subscription: &Subscription) -> Vec<String> {
         details.push(format!("  {}", describe_skip(skip)));
         if subscription.is_left_over(skip) {
             details.push(format!(
-                "    left over, and would also move a restored backup; remove it with {}",
+                "    left over, and has no further effect; remove it with {}",
                 skip.unskip_command(&summary.name)
             ));
         }
@@ -477,7 +477,7 @@ mod tests {
         assert_eq!(ages, ["59s", "1m0s", "59m59s", "1h0m", "23h59m", "1d0h"]);
     }
 
-    const LEFT_OVER: &str = "      left over, and would also move a restored backup; remove it \
+    const LEFT_OVER: &str = "      left over, and has no further effect; remove it \
                              with `pyramid sub unskip billing --stream orders --offset 7:1:4`";
 
     fn retrying(text: &str) -> Subscription {

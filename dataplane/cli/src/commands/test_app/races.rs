@@ -1,6 +1,9 @@
 //! The checks that send several pushes at the same time.
 
+use std::time::Duration;
+
 use futures::future::join_all;
+use pyramid_protocol::limits::SHARDS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_pusher::application::Error;
 
@@ -8,12 +11,16 @@ use super::probe::{
     CheckResult, ERRORS_MAX, Failure, Probe, RIVALS, TestStream, Verdict, position,
 };
 use super::sequences::{move_apart, split};
+use crate::output::print_notice;
 
 /// The number of times that each race is run.
 const ROUNDS: usize = 40;
 
 /// The size of a racing push. More records keep a transaction open for longer.
 const RACE_RECORDS: u64 = 8;
+
+/// How long overlapping queries that fail are repeated in search of a proof.
+const OVERLAP_SEARCH_TIME: Duration = Duration::from_secs(20);
 
 /// Sends pushes with the same base, of which at most one may be accepted.
 async fn race(probe: &Probe, what: &str, pushes: &[pb::PushRequest]) -> Result<(), Failure> {
@@ -55,6 +62,27 @@ pub(super) async fn concurrent_queries(probe: &mut Probe) -> CheckResult {
                 return Err(Failure::Broken(format!("{what}: {error}")));
             }
         }
+    }
+    Ok(Verdict::Pass)
+}
+
+/// Sends more queries at once than a usual pool has connections, and as many as a Pod can have shards.
+pub(super) async fn exhausted_pool(probe: &mut Probe) -> CheckResult {
+    if !probe.client.uses_tickets() {
+        return Ok(Verdict::NotApplicable);
+    }
+    let stream = probe.new_stream();
+    let query = probe.query(&stream);
+    let count = SHARDS_MAX as usize;
+    let client = &probe.client;
+    let probing = client.probe_overlapping(&query, count, probe.timeout, OVERLAP_SEARCH_TIME);
+    match probing.await {
+        Ok(()) => {}
+        Err(error @ Error::MixedConnections) => return Err(Failure::Broken(error.to_string())),
+        Err(error) => print_notice(&format!(
+            "warning: the handler fails if {count} pushes overlap, which is harmless only if it \
+             limits its pushes or connections on purpose: {error}"
+        )),
     }
     Ok(Verdict::Pass)
 }

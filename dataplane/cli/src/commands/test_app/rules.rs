@@ -167,6 +167,13 @@ pub(super) const RULES: &[Rule] = &[
         check: |probe, _| Box::pin(races::concurrent_queries(probe)),
     },
     Rule {
+        name: "A push stays on one connection",
+        fix: "Take a connection of its own for each push, and run all statements there, from BEGIN \
+              to COMMIT. With node-postgres, use `pool.connect()`, and not `pool.query`.",
+        needs: &[],
+        check: |probe, _| Box::pin(races::exhausted_pool(probe)),
+    },
+    Rule {
         name: "Records and positions are committed together",
         fix: "Turn autocommit off. Write the positions and the records in one transaction on one \
               connection, and commit it before you respond.",

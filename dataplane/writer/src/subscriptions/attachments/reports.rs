@@ -199,6 +199,8 @@ pub(crate) fn is_failure(report: &pb::StreamReport) -> bool {
         | PushState::HaltedAheadOfStream
         | PushState::HaltedRecordsLost
         | PushState::HaltedShardMismatch
+        | PushState::HaltedAmbiguousStart
+        | PushState::HaltedMixedConnections
         | PushState::HaltedRejected => true,
         // A state that only a newer pusher knows may be a halt.
         PushState::Unspecified => report.state != i32::from(PushState::Unspecified),

@@ -11,7 +11,7 @@ use super::consumers::{ConsumerKind, PARKED, StreamLogs};
 use super::histories::history_of;
 use super::relay::RELAYED;
 use super::{CHECK_INTERVAL, RegionEvent, RegionSimulation, WAIT_TIMEOUT, end_of, erasures};
-use crate::simulation::admin::{self, ORDERS};
+use crate::simulation::admin::{self, ORDERS, POLL_INTERVAL};
 use crate::simulation::pusher::fetcher;
 
 impl RegionSimulation {
@@ -182,6 +182,7 @@ impl RegionSimulation {
                 continue;
             };
             self.count_halt(index, from)?;
+            self.wait_for_halt(index).await?;
             self.declare(index, moves).await?;
             moved.push(index);
         }
@@ -195,6 +196,23 @@ impl RegionSimulation {
             self.declare(index, Vec::new()).await?;
         }
         Ok(())
+    }
+
+    /// A pusher makes only the moves that it sees arrive.
+    async fn wait_for_halt(&mut self, consumer: usize) -> anyhow::Result<()> {
+        let name = self.consumers[consumer].name();
+        let end = Instant::now() + WAIT_TIMEOUT;
+        loop {
+            let halts = self.active().halts().await.unwrap_or_default();
+            if halts.iter().any(|it| it.subscription == name) {
+                return Ok(());
+            }
+            ensure!(
+                Instant::now() < end,
+                "{name} has not halted within {WAIT_TIMEOUT:?}"
+            );
+            self.advance(POLL_INTERVAL).await?;
+        }
     }
 
     fn count_halt(&mut self, consumer: usize, at: Position) -> anyhow::Result<()> {

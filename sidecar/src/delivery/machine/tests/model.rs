@@ -45,6 +45,8 @@ pub(super) enum Incident {
     ToggleParking,
     TogglePause,
     ToggleLease,
+    /// A response proves that the handler is wrong, or a retry ends that halt.
+    ToggleMixing,
     BackUp,
     /// The database goes back to its backup, which is empty at first.
     Restore,
@@ -206,6 +208,7 @@ struct Environment {
     signals: Signals,
     has_lease: bool,
     has_retry_slot: bool,
+    mixes_connections: bool,
     open_gate: Option<(StreamId, u64)>,
 }
 
@@ -213,6 +216,7 @@ impl Environment {
     fn inputs(&self) -> Inputs<'_> {
         Inputs {
             is_read_outdated: false,
+            mixes_connections: self.mixes_connections,
             now: self.now,
             entropy: &self.entropy,
             settings: Arc::clone(&self.settings),
@@ -265,6 +269,7 @@ impl Model {
             signals: Signals::default(),
             has_lease: true,
             has_retry_slot: false,
+            mixes_connections: false,
             open_gate: None,
         };
         let key = SubscribedStream::whole("s", "a").with_shard(shard);
@@ -335,8 +340,19 @@ impl Model {
             Incident::FollowAdvice => {
                 if let Some((from, to)) = self.advised("--from").zip(self.advised("--to")) {
                     self.moves.push(to);
+                    let before = self.skips.iter().find(|it| it.resume_at.is_some());
+                    let mut reason = before.map(|it| it.reason.clone()).unwrap_or_default();
+                    if self
+                        .delivery
+                        .status()
+                        .message
+                        .contains("repeat the command")
+                    {
+                        reason.push('+');
+                    }
                     self.skips.retain(|skip| skip.resume_at.is_none());
                     self.add_skip(from, Some(to));
+                    self.skips.last_mut().unwrap().reason = reason;
                 }
             }
             Incident::ToggleParking => {
@@ -351,6 +367,7 @@ impl Model {
             }
             Incident::TogglePause => settings.paused ^= true,
             Incident::ToggleLease => self.environment.has_lease ^= true,
+            Incident::ToggleMixing => self.environment.mixes_connections ^= true,
             Incident::BackUp => self.backup = self.database.clone(),
             Incident::Restore => self.database = self.backup.clone(),
             Incident::LatePush => {
@@ -553,7 +570,7 @@ impl Model {
                 };
                 Event::Archived(goal, outcome)
             }
-            Action::Fetch(purpose) => Event::Fetched(purpose, self.stream.view()),
+            Action::Fetch(purpose) => Event::Fetched(purpose, self.stream.view(), Vec::new()),
             Action::Probe(position) => {
                 let refusal = self.stream.refusal_at(position);
                 Event::Probed(refusal.map_or(Probe::Readable, Probe::Refused))
