@@ -183,6 +183,11 @@ class AnyHandler:
         self.is_ready = True
         self.pyramid("sub", "resume", "billing")
         [move] = self.wait_halted("HALTED_STREAM_RECREATED", "it is a copy")
+        # Before the import, the status has advised the start of the stream.
+        self.pyramid("sub", "pause", "billing")
+        self.follow(re.sub(r"\d+$", "0", move))
+        self.pyramid("sub", "resume", "billing")
+        self.wait_halted("HALTED_STREAM_RECREATED", "has already applied")
         self.follow(move)
         self.assert_applied(range(120))
 
@@ -315,7 +320,11 @@ class Events(AnyHandler):
         self.trim(60)
         self.deploy(self.subscription("mailer", path="/mail"))
         self.assert_applied(range(60, 90), "mailer", "mails")
-        self.deploy(self.subscription(), self.subscription("sibling"))
+        # `pyramid dev` refuses two subscriptions with one target, which a Pod may have.
+        self.pyramid("sub", "apply", "sibling", "--stream=orders", "--attach=pusher", f"--shards={self.shards}")
+        self.start("pyramid-pusher", "--writer=127.0.0.1:7400", "--tls=.pyramid/tls/pusher", f"--store-dir={self.directory}/.pyramid/objects",
+                   "--subscriptions=billing=http://127.0.0.1:8081/,sibling=http://127.0.0.1:8081/",
+                   "--local-listen=127.0.0.1:0", "--ops-listen=127.0.0.1:0")
         self.assert_applied([*range(90), *range(60, 90)], "sibling")
         self.assertNotIn("stream halted", self.logged())
 
@@ -397,7 +406,8 @@ class UnderTraffic(Consumer):
 
         self.start_with(100)
         self.recover()
-        self.deploy(self.subscription(), self.subscription("invoicing", state="Paused"))
+        self.tables["/new"] = ["invoices"]
+        self.deploy(self.subscription(), self.subscription("invoicing", path="/new", state="Paused"))
         is_done = threading.Event()
         with ThreadPoolExecutor(1) as threads:
             producing = threads.submit(produce)

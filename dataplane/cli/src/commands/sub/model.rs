@@ -409,7 +409,7 @@ impl Skip {
     }
 
     /// Returns whether both would move one position to different targets.
-    fn contradicts(&self, other: &Self) -> bool {
+    pub(super) fn contradicts(&self, other: &Self) -> bool {
         self.resume_at
             .zip(other.resume_at)
             .is_some_and(|(one, other)| one != other)

@@ -629,17 +629,19 @@ pub(super) async fn move_position(
             through.get()
         )
     }));
-    // An existing move stays valid after its target has been trimmed.
-    if is_new_skip(&name, &subscription.skips, &skip)? {
-        let range =
-            async { record::read_range(&client.stream_target(&name, stream).await?, stream).await };
-        match range.await {
-            Ok(range) => check_move_target(range, resume_at)?,
-            Err(error) => notices.push(format!(
-                "warning: --to cannot be checked against the stream: {}",
-                escape_for_terminal(&format!("{error:#}"))
-            )),
-        }
+    // A stored move may be older than the halt, or have an outdated target, so this one replaces it.
+    let stored = subscription.skips.iter().cloned();
+    let (replaced, kept): (Vec<_>, Vec<_>) =
+        stored.partition(|it| it.covers(&skip) || it.contradicts(&skip));
+    is_new_skip(&name, &kept, &skip)?;
+    let range =
+        async { record::read_range(&client.stream_target(&name, stream).await?, stream).await };
+    match range.await {
+        Ok(range) => check_move_target(range, resume_at)?,
+        Err(error) => notices.push(format!(
+            "warning: --to cannot be checked against the stream: {}",
+            escape_for_terminal(&format!("{error:#}"))
+        )),
     }
     let mut halted = subscription.streams.iter().filter(|it| it.needs_move());
     if !halted.any(|it| {
@@ -657,11 +659,8 @@ pub(super) async fn move_position(
     if !yes {
         confirm(&question).await?;
     }
-    // A stored move may be older than the halt, so this one replaces it.
-    let stored = &target.subscription.skips;
-    let skip = skip.distinct_from(stored);
-    let replaced = stored.iter().filter(|it| it.covers(&skip)).cloned();
-    let changes = replaced.map(Change::RemoveSkip);
+    let skip = skip.distinct_from(&replaced);
+    let changes = replaced.into_iter().map(Change::RemoveSkip);
     let change = Change::All(changes.chain([Change::AddSkip(skip.clone())]).collect());
     let changed = target.client.update(&name, &change).await?;
     let removed = Box::pin(target.finish_move(&skip)).await;
