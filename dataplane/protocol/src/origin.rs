@@ -17,6 +17,8 @@ pub struct Origin {
     pub source: String,
     /// Its id.
     pub source_id: u64,
+    /// The epoch in which it was exported, unless the export names none.
+    pub source_epoch: Option<u64>,
     /// The first exported offset.
     pub first_offset: u64,
     /// The offset after the last exported one.
@@ -66,9 +68,15 @@ pub struct Translation {
 }
 
 /// Translates an offset of the stream `source_id`. Returns `None` unless the copy starts with exactly
-/// the records of its imports from that stream, in their order.
+/// the records of its imports from that stream, in their order. They must all be exports of `epoch`,
+/// because a recovery gives offsets to other records.
 #[must_use]
-pub fn translate(origins: &[Origin], source_id: u64, offset: u64) -> Option<Translation> {
+pub fn translate(
+    origins: &[Origin],
+    source_id: u64,
+    epoch: u64,
+    offset: u64,
+) -> Option<Translation> {
     let of_source = origins.iter().filter(|it| it.source_id == source_id);
     let mut imports: Vec<&Origin> = of_source.collect();
     imports.sort_by_key(|it| it.first_offset);
@@ -80,7 +88,10 @@ pub fn translate(origins: &[Origin], source_id: u64, offset: u64) -> Option<Tran
     let mut source_end = None;
     for import in imports {
         copied = copied.checked_add(import.offset_count())?;
-        if import.copy_next_offset != Some(copied) || source_end > Some(import.first_offset) {
+        if import.source_epoch != Some(epoch)
+            || import.copy_next_offset != Some(copied)
+            || source_end > Some(import.first_offset)
+        {
             return None;
         }
         let before = offset.saturating_sub(import.first_offset);
@@ -106,6 +117,7 @@ mod tests {
         Origin {
             source: "orders".to_owned(),
             source_id: 7,
+            source_epoch: Some(1),
             first_offset: offsets.start,
             next_offset: offsets.end,
             copy_id: 8,
@@ -126,9 +138,24 @@ mod tests {
             (51, 30, Some(50..51)),
         ] {
             let expected = Translation { offset, uncopied };
-            assert_eq!(translate(&origins, 7, source), Some(expected), "{source}");
+            assert_eq!(
+                translate(&origins, 7, 1, source),
+                Some(expected),
+                "{source}"
+            );
         }
-        assert_eq!(translate(&origins, 6, 10), None);
+        assert_eq!(translate(&origins, 6, 1, 10), None);
+    }
+
+    #[test]
+    fn offset_of_another_or_unknown_epoch_has_no_translation() {
+        for source_epoch in [None, Some(0), Some(2)] {
+            let origins = [Origin {
+                source_epoch,
+                ..origin(0..10, Some(10))
+            }];
+            assert_eq!(translate(&origins, 7, 1, 5), None, "{source_epoch:?}");
+        }
     }
 
     #[test]
@@ -139,7 +166,7 @@ mod tests {
             vec![origin(0..10, Some(10)), origin(9..12, Some(13))],
             vec![origin(0..10, Some(12)), origin(10..12, Some(2))],
         ] {
-            assert_eq!(translate(&origins, 7, 5), None, "{origins:?}");
+            assert_eq!(translate(&origins, 7, 1, 5), None, "{origins:?}");
         }
     }
 

@@ -1,5 +1,6 @@
 """A consumer is exact, or halts before it applies a wrong record. Each test follows the printed command."""
 
+import base64
 import json
 import os
 import re
@@ -83,6 +84,11 @@ class Consumer(TestCase):
         spec |= {"streams": [{"name": stream}], "target": {"protocol": "HTTP", "port": 8081, "path": path},
                  "delivery": {"mode": self.mode, "shards": self.shards}}
         return json.dumps({"apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": name}, "spec": spec})
+
+    def subscription_of(self, name, *streams):
+        manifest = json.loads(self.subscription(name))
+        manifest["spec"]["streams"] = [{"name": it} for it in streams]
+        return json.dumps(manifest)
 
     def deploy(self, *manifests):
         """Replaces the pusher, as a rollout does."""
@@ -268,6 +274,7 @@ class Events(AnyHandler):
         rename, _ = self.switch_to_restored_stream()
         self.follow(rename)
         self.assert_applied(range(120))
+        self.assertNotRegex(self.logged(), "stream halted: .*it is a copy of the old stream")
 
     def test_restored_stream_that_is_wanted_again(self):
         _, start = self.switch_to_restored_stream()
@@ -439,6 +446,13 @@ class UnderTraffic(Consumer):
         self.append(1)
         self.assert_applied(range(10, 21))
 
+    def test_wait_for_a_record_after_a_replay_covers_the_replay(self):
+        self.start_with(100)
+        self.db.run_script(REPLAY)
+        self.append(1)
+        self.pyramid("sub", "wait", "billing")
+        self.assertEqual(self.numbers(), list(range(101)))
+
     def test_rebuild_without_downtime(self):
         manifest, wait, switch, clean_up = code_blocks(CHANGE_GUIDE, "Rebuild without downtime")
         self.db.query("""ALTER TABLE invoices RENAME TO invoices_v1; CREATE VIEW invoices AS TABLE invoices_v1;
@@ -463,6 +477,102 @@ class UnderTraffic(Consumer):
         self.assert_applied(range(101), "billing-v2")
         self.assertEqual(set(positions_of(self.db)), {"billing-v2:orders", "mailer:orders"})
         self.assertNotIn("stream halted", self.logged())
+
+
+class Copies(Consumer):
+    def switch_to_copy(self):
+        (self.directory / "orders.jsonl").write_text(self.pyramid("export", "orders"))
+        self.restore_stream("restored")
+        self.deploy(self.subscription(stream="restored"))
+        rename, _ = self.wait_halted("HALTED_AMBIGUOUS_START")
+        self.follow(rename)
+
+    def test_position_from_before_a_loss_is_not_translated(self):
+        data = self.directory / ".pyramid"
+        self.start_with(80)
+        self.pyramid("drain")
+        shutil.copytree(data / "objects", self.directory / "archived")
+        self.pyramid("drain", "--undo")
+        self.append(20)
+        self.assert_applied(range(100))
+        self.process.kill()
+        self.process.wait()
+        (data / "identity").unlink()
+        for name in ["wal", "checkpoint", "objects"]:
+            shutil.rmtree(data / name, ignore_errors=True)
+        shutil.copytree(self.directory / "archived", data / "objects")
+        self.pyramid("recover", "--take-over", "--allow-loss", "--segment-bytes=16MiB")
+        self.deploy()
+        self.append(40)
+        self.switch_to_copy()
+        self.wait_halted("HALTED_STREAM_RECREATED", "another or an unknown epoch")
+        self.assertEqual(self.numbers(), list(range(100)))
+        self.db.run_script("SELECT pyramid_replay('billing', 'invoices')")
+        self.assert_applied([*range(80), *range(100, 140)])
+
+    def test_replay_of_a_copy_that_lacks_the_first_records(self):
+        self.start_with(100)
+        self.trim(60)
+        self.switch_to_copy()
+        self.assert_applied(range(100))
+        self.db.run_script("SELECT pyramid_replay('billing', 'invoices')")
+        self.wake()
+        [move] = self.wait_halted("HALTED_STREAM_RECREATED", "offsets 0 to 60")
+        self.assertEqual(self.numbers(), [])
+        self.follow(move)
+        self.assert_applied(range(60, 100))
+
+    def test_second_copy_of_the_same_export(self):
+        self.start_with(100)
+        self.switch_to_copy()
+        self.append(1, "restored")
+        self.assert_applied(range(101))
+        self.restore_stream("second")
+        self.deploy(self.subscription(stream="second"))
+        rename, _ = self.wait_halted("HALTED_AMBIGUOUS_START", "billing:restored")
+        self.follow(rename)
+        [move] = self.wait_halted("HALTED_STREAM_RECREATED", "replace OFFSET")
+        self.follow(move.replace("OFFSET", "100"))
+        self.assert_applied(range(101))
+
+    def test_copy_beside_its_source_is_not_offered_a_rename(self):
+        def message():
+            return next((it["message"] for it in self.rows("billing") if it["state"] == "HALTED_AMBIGUOUS_START"), None)
+
+        self.start_with(10)
+        (self.directory / "orders.jsonl").write_text(self.pyramid("export", "orders"))
+        self.restore_stream("restored")
+        self.deploy(self.subscription_of("billing", "orders", "restored"))
+        [start] = re.findall("`(.+?)`", self.until("the copy halts", message))
+        self.follow(start)
+        self.until("both streams are applied", lambda: self.numbers() == sorted([*range(10)] * 2))
+
+
+class Overlap(Consumer):
+    shards = 32
+
+    def test_probes_of_all_streams_share_the_push_slots(self):
+        def count_probes(push, ticket, tables):
+            nonlocal running, most, probes
+            if b"pause_ms" not in base64.b64decode(ticket.split(".")[1]):
+                with connections:
+                    return handle(push, ticket, tables)
+            with changed:
+                running += 1
+                probes += 1
+                most = max(most, running)
+                changed.notify_all()
+                # A probe stays open for long enough that any excess would show.
+                changed.wait_for(lambda: most > 64, timeout=1)
+                running -= 1
+            return 409, json.dumps({"position": None})
+
+        handle, connections, changed = self.handle, threading.Semaphore(30), threading.Condition()
+        running = most = probes = 0
+        self.handle = count_probes
+        self.deploy(self.subscription_of("billing", "a", "b", "c", "d"))
+        self.until("the streams have been probed", lambda: probes >= 256)
+        self.assertIn(most, range(2, 65))
 
 
 class MixedConnections(Consumer):
@@ -511,7 +621,7 @@ class NodePool(TestCase):
 
 
 class Functions(TestCase):
-    """The tickets are those of the released pusher."""
+    """The tickets without checks are those of the released pusher."""
 
     POSITIONS = {"s:a": "6:0:9007199254740002", "s:a#0/2": "7:0:5", "s:a#1/2": "7:0:16", "s:ab": "8:0:1", "st:a": "7:0:2"}
 
@@ -523,10 +633,50 @@ class Functions(TestCase):
                          INSERT INTO customers VALUES (1); INSERT INTO invoices VALUES (1)""")
         self.db.query("INSERT INTO pyramid_positions VALUES " + ", ".join(map(repr, self.POSITIONS.items())))
 
-    def start_at(self, cursor, position, db=None):
+    def start_at(self, cursor, position, db=None, **checks):
+        text = ticket(cursor, None, {cursor: position})
+        if checks:
+            push = json.loads(base64.b64decode(text.split(".")[1])) | {"checks": checks}
+            text = "2." + base64.b64encode(json.dumps(push).encode()).decode()
         with (db or self.db).connect(autocommit=False) as connection:
-            connection.execute("SELECT pyramid_begin(%s)", [ticket(cursor, None, {cursor: position})])
+            connection.execute("SELECT pyramid_begin(%s)", [text])
             return connection.execute("SELECT pyramid_finish()").fetchone()[0]
+
+    def test_first_push_beside_other_rows(self):
+        copy, trimmed_copy = ({"first_offset": 0, "sources": {"5": first}} for first in [0, 60])
+        for rows, proposed, checks, outcome in [
+            # A replay of a copy.
+            ([("n:a#start", "9:0:40", "h", "5:0:0")], "9:0:0", trimmed_copy, "stored 5:0:0"),
+            ([("n:a#start", "9:0:40", "h", "5:0:60")], "9:0:0", trimmed_copy, "accepted 9:0:0"),
+            ([("n:a#start", "5:0:99", None, None)], "9:0:0", trimmed_copy, "stored 5:0:0"),
+            ([("n:a#start", "9:0:40", "h", "5:0:70")], "9:0:40", {"sources": {"5": 60}}, "stored 5:0:70"),
+            # A replay after a recovery, with Latest and with Earliest.
+            ([("n:a#start", "9:1:40", "h", "9:0:20")], "9:1:60", {}, "stored 9:0:20"),
+            ([("n:a#start", "9:1:40", "h", "9:0:20")], "9:1:20", {"first_offset": 20}, "accepted 9:1:20"),
+            # A replay, and then another stream or another name.
+            ([("n:old#start", "5:0:99", "h", "5:0:0")], "9:0:0", copy, "accepted 9:0:0"),
+            ([("n:old#start", "5:0:99", None, None)], "9:0:0", copy, "accepted 9:0:0"),
+            ([("n:old#start", "5:0:99", "h", "5:0:0")], "9:0:0", trimmed_copy, "elsewhere 5 n:old"),
+            ([("o:a#start", "9:0:99", "h", "9:0:0")], "9:0:0", {"first_offset": 0}, "accepted 9:0:0"),
+            ([("n:a#start", "renamed", None, None)], "9:0:0", {"first_offset": 0}, "stored renamed"),
+            ([("n:a#start", "new", None, None), ("n:old", "5:0:99", "h", None)], "9:0:0", trimmed_copy, "accepted 9:0:0"),
+            # A name that was given up earlier, also with shards.
+            ([("b:a", "9:0:40", "h", None), ("i:a", "9:0:100", "h", None)], "9:0:0", {}, "elsewhere 9 i:a"),
+            ([("b:a", "9:0:9007199254740002", "h", None), ("b:a#0/2", "9:0:40", "h", None), ("i:a", "9:0:100", "h", None)],
+             "9:0:0", {}, "elsewhere 9 i:a"),
+            # A second copy of the stream in which the database has started.
+            ([("n:first", "8:0:100", "h", "5:0:0")], "9:0:0", copy, "elsewhere 8 n:first"),
+            ([("n:other", "8:0:100", "h", "8:0:0")], "9:0:0", copy, "accepted 9:0:0"),
+            # A replay with Latest, whose start is in an unrelated stream.
+            ([("n:a#start", "9:0:40", "h", "4:0:7")], "9:0:40", {}, "stored 4:0:7"),
+            # A rename after an upgrade, since which only the stream `b` has had a record.
+            ([("o:a", "9:0:50", None, None), ("o:b", "4:0:51", "h", None)], "9:0:0", {}, "elsewhere 9 o:a"),
+            ([("o:a", "9:0:50", None, None), ("o:b", "4:0:51", "other", None)], "9:0:0", {}, "accepted 9:0:0"),
+        ]:
+            self.db.query("DELETE FROM pyramid_positions")
+            for row in rows:
+                self.db.query("INSERT INTO pyramid_positions (name, position, handler, start) VALUES (%s, %s, %s, %s)", row)
+            self.assertEqual(self.start_at("n:a", proposed, handler="h", **checks), f"pyramid 2 {outcome}", rows)
 
     def test_replay_returns_to_the_first_start_of_the_same_stream(self):
         self.db.server.admin.query("CREATE ROLE pod LOGIN")
@@ -538,6 +688,20 @@ class Functions(TestCase):
             self.assertEqual(self.start_at("n:a", proposed, pod), f"pyramid 2 {outcome}")
             self.assertEqual(positions_of(self.db), self.POSITIONS | {"n:a": outcome.split()[1]})
         self.assertEqual(self.db.query("TABLE customers"), [])
+
+    def test_replay_with_latest_needs_the_first_start(self):
+        replay, refused = "SELECT pyramid_replay('n:a');", "elsewhere 9 n:a#start"
+        for script, proposed, checks, outcome in [
+            (replay, "9:0:100", {}, refused),
+            (replay + "SELECT pyramid_start('n:a')", "9:0:100", {}, "accepted 9:0:100"),
+            (replay, "9:0:0", {"first_offset": 0}, "accepted 9:0:0"),
+            # The Writer knows the start of an Exclusive subscription.
+            (replay, "9:0:20", {}, "accepted 9:0:20"),
+            (COPIED_REPLAY.replace("billing:orders", "n:a"), "9:0:100", {}, "accepted 9:0:100"),
+        ]:
+            self.db.query("DELETE FROM pyramid_positions; INSERT INTO pyramid_positions VALUES ('n:a', '9:0:100')")
+            self.db.run_script(script)
+            self.assertEqual(self.start_at("n:a", proposed, handler="h", **checks), f"pyramid 2 {outcome}", script)
 
     def test_only_a_delete_under_the_lock_leaves_a_start(self):
         self.db.run_script(COPIED_REPLAY.replace("billing:orders", "s:a"))

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_sql::ticket::Checks;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::{ApplicationClient, Error};
@@ -29,8 +30,24 @@ impl ApplicationClient {
     ///
     /// Returns [`Error::MixedConnections`] at the first proof. Any other error proves nothing, because a
     /// correct handler may refuse that many pushes.
-    pub async fn probe_overlapping(
+    pub fn probe_overlapping<'a>(
+        &'a self,
+        probe: &'a pb::PushRequest,
+        count: usize,
+        timeout: Duration,
+        search_time: Duration,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let slots = Semaphore::new(count);
+            self.probe_overlapping_within(&slots, probe, count, timeout, search_time)
+                .await
+        })
+    }
+
+    /// Works like [`Self::probe_overlapping`], but each probe holds one of the `slots`.
+    pub(crate) async fn probe_overlapping_within(
         &self,
+        slots: &Semaphore,
         probe: &pb::PushRequest,
         count: usize,
         timeout: Duration,
@@ -42,6 +59,7 @@ impl ApplicationClient {
         });
         let send = async || {
             let _turn = client.wait_for_turn(0).await;
+            let _slot = slots.acquire().await;
             client.push(probe.clone(), timeout).await.err()
         };
         let ends_at = Instant::now() + search_time;

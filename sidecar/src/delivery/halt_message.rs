@@ -25,6 +25,8 @@ const CAUSE_BYTES_MIN: usize = 200;
 const PLACEHOLDERS: (&str, &str) = ("NAME", "STREAM");
 /// The longest spelling of a key that a message shows.
 const SHOWN_KEY_BYTES_MAX: usize = 64;
+/// Ends the name with which the SQL refuses a replay whose first start is unknown.
+const UNKNOWN_START: &str = "#start";
 /// The procedure for every change of an application's database by hand.
 const DATABASE_GUIDE: &str = "docs/guides/change-a-database.md";
 
@@ -105,6 +107,11 @@ fn cause(halt: &HaltReason) -> String {
             loss(*safe)
         ),
         HaltReason::Shards(fault) => fault.to_string(),
+        HaltReason::AmbiguousStart(other) if other.name.ends_with(UNKNOWN_START) => {
+            "the database has not stored where it first started, so a replay with startFrom Latest \
+             would leave out the records that it had applied"
+                .to_owned()
+        }
         HaltReason::AmbiguousStart(other) if other.is_in_source => format!(
             "the application has no position in this stream, but the stream is a copy of records that \
              it has applied as {}",
@@ -174,6 +181,29 @@ fn start_advice(subscription: &str, stream: &str, other: &OtherPosition) -> Stri
     } else {
         &other.name
     };
+    let literal = |name: &str| {
+        let name = name.replace(|it: char| it == '`' || it.is_control(), " ");
+        format!("'{}'", name.replace('\'', "''"))
+    };
+    // The first push uses up the permission for one stream, but not that for a whole subscription.
+    let start = format!("`SELECT pyramid_start({});`", literal(&own));
+    if other.name.ends_with(UNKNOWN_START) {
+        return format!(
+            "; to apply all records of the stream, set startFrom to Earliest; to go without the old \
+             records, run {start} in the application's database"
+        );
+    }
+    if other.is_source_listed {
+        let starts = if other.has_functions {
+            format!("run {start} in the application's database")
+        } else {
+            "delete the cursors copy-of-* of this stream".to_owned()
+        };
+        return format!(
+            "; the subscription still receives that stream, so to switch to the copy, first remove the \
+             old stream from the subscription; to apply the records of both, {starts}"
+        );
+    }
     if !other.has_functions {
         return format!(
             "; to continue after those records, rename that position to {own}; to apply all records \
@@ -184,16 +214,11 @@ fn start_advice(subscription: &str, stream: &str, other: &OtherPosition) -> Stri
         Some((old, _)) if !other.is_in_source => (old, subscription),
         Some(_) | None => (old, own.as_str()),
     };
-    let literal = |name: &str| {
-        let name = name.replace(|it: char| it == '`' || it.is_control(), " ");
-        format!("'{}'", name.replace('\'', "''"))
-    };
     let rename = format!(
         "`SELECT pyramid_rename({}, {});`",
         literal(old),
         literal(new)
     );
-    let start = format!("`SELECT pyramid_start({});`", literal(new));
     let (continues, starts) = if other.is_in_source {
         (
             "to continue after those records",
@@ -205,7 +230,10 @@ fn start_advice(subscription: &str, stream: &str, other: &OtherPosition) -> Stri
             "if it is a second one that must get all records",
         )
     };
-    format!("; {continues}, run {rename} in the application's database; {starts}, run {start}")
+    format!(
+        "; {continues}, run {rename} in the application's database; {starts}, on top of the rows that \
+         your tables have, run {start}"
+    )
 }
 
 /// Returns the offset in a copy at which an application continues, if that is known, and a warning.
@@ -218,7 +246,14 @@ fn place_in_copy(stored: Position, context: &HaltContext) -> Option<(Option<Offs
         Some(shards) => (shards.from.offset, shards.through),
         None => (stored.offset, stored.offset),
     };
-    let translated = |offset: Offset| translate(origins, source_id, offset.get());
+    let mut imports = origins.iter().filter(|it| it.source_id == source_id);
+    if imports.any(|it| it.source_epoch != Some(stored.epoch)) {
+        let warning = "; the export is of another or an unknown epoch, so first undo any records that a \
+                       recovery has lost, and replace OFFSET with that of the first record that the \
+                       application lacks";
+        return Some((None, warning.to_owned()));
+    }
+    let translated = |offset: Offset| translate(origins, source_id, stored.epoch, offset.get());
     let Some((lowest, highest)) = translated(lowest).zip(translated(highest)) else {
         let warning = "; the import is still running, or the copy has other records or gaps, so \
                        replace OFFSET with that of the first record that the application lacks";
@@ -283,6 +318,14 @@ fn advice(subscription: &str, stream: &str, halt: &HaltReason, context: &HaltCon
                      {DATABASE_GUIDE}); to continue after the records that were applied,"
                 );
                 (stored, lead_in, offset)
+            }
+            // The stream may be a copy of a copy, or a second copy of the same records.
+            None if !context.origins.is_empty() => {
+                "; the stream has imported records, which the application may have applied, so replace \
+                 OFFSET with that of the first record that it lacks"
+                    .clone_into(&mut afterword);
+                let lead_in = by_hand("decide what to do with the old records");
+                (stored, lead_in, None)
             }
             None => {
                 let lead_in = by_hand("decide what to do with the old records");
@@ -635,13 +678,14 @@ mod tests {
     fn ambiguous_start_names_a_statement_for_each_meaning() {
         let long = format!("{}:a", "o".repeat(800));
         for (name, is_in_source, rename, start) in [
-            ("it's:a", false, "('it''s', 's')", "('s')"),
+            ("it's:a", false, "('it''s', 's')", "('s:a')"),
             ("s:old", true, "('s:old', 's:a')", "('s:a')"),
-            (&long, false, "('OLD_NAME', 'NAME')", "('NAME')"),
+            (&long, false, "('OLD_NAME', 'NAME')", "('NAME:STREAM')"),
         ] {
             let halt = HaltReason::AmbiguousStart(OtherPosition {
                 name: name.to_owned(),
                 is_in_source,
+                is_source_listed: false,
                 has_functions: true,
             });
             let message = message("s", "a", &halt);
@@ -653,6 +697,21 @@ mod tests {
                 message.ends_with(&format!("`SELECT pyramid_start{start};`")),
                 "{message}"
             );
+        }
+    }
+
+    #[test]
+    fn position_of_a_listed_source_is_not_taken_away() {
+        for has_functions in [false, true] {
+            let halt = HaltReason::AmbiguousStart(OtherPosition {
+                name: "s:old".to_owned(),
+                is_in_source: true,
+                is_source_listed: true,
+                has_functions,
+            });
+            let message = message("s", "a", &halt);
+            assert!(!message.contains("rename") && !message.contains("delete that position"));
+            assert_eq!(message.contains("pyramid_start('s:a')"), has_functions);
         }
     }
 
@@ -688,6 +747,35 @@ mod tests {
             assert!(message.ends_with(end), "{message}");
             assert_eq!(message.contains("--to 7:2:OFFSET`"), !is_complete);
         }
+    }
+
+    #[test]
+    fn move_into_a_copy_of_another_stream_has_no_offset() {
+        let stream = application::negotiation::tests::stream();
+        let context = HaltContext {
+            stream: Some(stream),
+            origins: crate::delivery::moves::tests::origins(),
+            ..HaltContext::default()
+        };
+        let halt = HaltReason::StreamRecreated {
+            stored: "5:1:112".parse::<PositionToken>().unwrap().0,
+            now: stream.stream_id,
+        };
+        let message = halt_message(&SubscribedStream::whole("s", "a"), &halt, &context);
+        assert!(message.contains("--to 7:2:OFFSET`"), "{message}");
+    }
+
+    #[test]
+    fn replay_without_a_start_is_not_offered_a_rename() {
+        let halt = HaltReason::AmbiguousStart(OtherPosition {
+            name: "s:a#start".to_owned(),
+            is_in_source: false,
+            is_source_listed: false,
+            has_functions: true,
+        });
+        let message = message("s", "a", &halt);
+        assert!(message.contains("Earliest") && message.contains("pyramid_start('s:a')"));
+        assert!(!message.contains("rename"), "{message}");
     }
 
     #[test]

@@ -2,8 +2,11 @@
 //!
 //! A move is an administrator's decision about the data that a database has at that time. A backup that
 //! is restored later has the same position, but lacks the repair. So a delivery makes only the moves that
-//! it has seen arrive, and only until its application has left their range.
+//! it has seen arrive for the first time, and only until its application has left their range.
 
+use std::collections::VecDeque;
+
+use pyramid_protocol::limits::SKIPS_MAX;
 use pyramid_protocol::origin::{Origin, translate};
 use pyramid_protocol::{Offset, Position};
 
@@ -18,31 +21,50 @@ const MOVE_REPEATS_COPY: &str =
 
 /// The moves that one delivery may still make.
 #[derive(Debug, Default)]
-pub(super) struct PendingMoves(Vec<Move>);
+pub(super) struct PendingMoves {
+    pending: Vec<Move>,
+    /// The last moves that have left the subscription. A sync from Git may add them again.
+    removed: VecDeque<Move>,
+}
 
 impl PendingMoves {
     /// Follows a change of the subscription. Returns whether it has added a move.
     pub(super) fn update(&mut self, before: &Skips, latest: &Skips) -> bool {
-        self.0.retain(|it| latest.moves().contains(it));
-        let kept = self.0.len();
-        let new = latest.moves().iter();
-        self.0
-            .extend(new.filter(|it| !before.moves().contains(it)).cloned());
-        self.0.len() > kept
+        self.pending.retain(|it| latest.moves().contains(it));
+        let kept = self.pending.len();
+        for listed in latest.moves() {
+            if !before.moves().contains(listed) && !self.removed.contains(listed) {
+                self.pending.push(listed.clone());
+            }
+        }
+        for listed in before.moves() {
+            if !latest.moves().contains(listed) && !self.removed.contains(listed) {
+                if self.removed.len() == SKIPS_MAX {
+                    self.removed.pop_front();
+                }
+                self.removed.push_back(listed.clone());
+            }
+        }
+        self.pending.len() > kept
+    }
+
+    /// Drops all moves, which still count as seen.
+    pub(super) fn clear(&mut self) {
+        self.pending.clear();
     }
 
     /// Drops the moves that do not concern an application at `position`.
     pub(super) fn keep_at(&mut self, position: Position) {
-        self.0.retain(|it| it.contains(position));
+        self.pending.retain(|it| it.contains(position));
     }
 
     /// Drops the moves from a position that the application has just left.
     pub(super) fn finish(&mut self, from: Position) {
-        self.0.retain(|it| !it.contains(from));
+        self.pending.retain(|it| !it.contains(from));
     }
 
     pub(super) fn as_slice(&self) -> &[Move] {
-        &self.0
+        &self.pending
     }
 }
 
@@ -65,7 +87,7 @@ pub(super) fn target(
     origins: &[Origin],
 ) -> Result<Position, &'static str> {
     let in_copy = |at: Position| {
-        let translation = translate(origins, at.stream_id.get(), at.offset.get());
+        let translation = translate(origins, at.stream_id.get(), at.epoch, at.offset.get());
         translation.map(|it| Offset::new(it.offset))
     };
     let to = requested.to;
@@ -90,7 +112,7 @@ pub(super) fn target_after_rename(
 ) -> Option<Position> {
     let source_id = stored.stream_id.get();
     let origin = origins.iter().find(|it| it.source_id == source_id)?;
-    let translation = translate(origins, source_id, stored.offset.get())?;
+    let translation = translate(origins, source_id, stored.epoch, stored.offset.get())?;
     let to = Position {
         stream_id: stream.stream_id,
         epoch: stream.epoch,
@@ -101,6 +123,8 @@ pub(super) fn target_after_rename(
 
 #[cfg(test)]
 pub(super) mod tests {
+    use pyramid_protocol::pb::v1 as pb;
+
     use super::*;
     use crate::application::negotiation::tests::{position_in_epoch, position_in_stream, stream};
 
@@ -109,11 +133,32 @@ pub(super) mod tests {
         vec![Origin {
             source: "source".to_owned(),
             source_id: 6,
+            source_epoch: Some(1),
             first_offset: 100,
             next_offset: 120,
             copy_id: 7,
             copy_next_offset: Some(20),
         }]
+    }
+
+    #[test]
+    fn move_that_is_added_again_is_not_new() {
+        let with_move = |reason: &str| {
+            Skips::from_assignment(&[pb::Skip {
+                at: Some(position_in_epoch(1, 4).into()),
+                resume_at: Some(position_in_epoch(1, 9).into()),
+                reason: reason.to_owned(),
+                ..pb::Skip::default()
+            }])
+        };
+        let none = Skips::default();
+        let mut moves = PendingMoves::default();
+        assert!(moves.update(&none, &with_move("first")));
+        assert!(!moves.update(&with_move("first"), &none));
+        moves.clear();
+        assert!(!moves.update(&none, &with_move("first")));
+        assert!(moves.as_slice().is_empty());
+        assert!(moves.update(&with_move("first"), &with_move("second")));
     }
 
     #[test]

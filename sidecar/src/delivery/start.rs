@@ -10,7 +10,7 @@ use pyramid_protocol::origin::Origin;
 use pyramid_protocol::pb::v1::StartFrom;
 use pyramid_protocol::shard::position_name;
 use pyramid_protocol::{Position, Shard, ShardCount, StreamId};
-use pyramid_sql::ticket::{Checks, USE_NEW_NAME};
+use pyramid_sql::ticket::{Checks, RENAMED_POSITION, USE_NEW_NAME};
 
 use super::context::WorkerContext;
 use super::settings::StreamSettings;
@@ -29,8 +29,17 @@ pub(super) async fn first_push_client(
 ) -> Result<ApplicationClient, Error> {
     let fetched = shared.stream_with_origins(&key.cursor.stream).await;
     let (stream, mut origins) = fetched.map_err(Error::Writer)?;
+    origins.sort_by_key(|it| (it.source_id, it.first_offset));
     origins.dedup_by_key(|it| it.source_id);
     origins.truncate(SOURCES_MAX);
+    // The position may also be in another copy of a source.
+    let listed_sources: Vec<u64> = shared
+        .assigned_ids
+        .lock()
+        .iter()
+        .copied()
+        .filter(|id| *id != stream.stream_id.get())
+        .collect();
     let application = &shared.application;
     let timeout = settings.push_timeout;
     // This query also shows whether the handler uses tickets.
@@ -41,12 +50,17 @@ pub(super) async fn first_push_client(
         && !application.uses_tickets()
     {
         for origin in &origins {
-            refuse_source(application, key, origin, timeout).await?;
+            let is_listed = listed_sources.contains(&origin.source_id);
+            refuse_source(application, key, origin, is_listed, timeout).await?;
         }
     }
     let is_earliest = settings.start_from == StartFrom::Earliest;
     Ok(application.with_checks(Checks {
-        sources: origins.iter().map(|it| it.source_id.to_string()).collect(),
+        sources: origins
+            .iter()
+            .map(|it| (it.source_id, it.first_offset))
+            .collect(),
+        listed_sources,
         first_offset: is_earliest.then_some(stream.first_offset.get()),
         ..shared.identity.checks_for_start()
     }))
@@ -57,15 +71,11 @@ async fn refuse_source(
     application: &ApplicationClient,
     key: &SubscribedStream,
     origin: &Origin,
+    is_source_listed: bool,
     timeout: Duration,
 ) -> Result<(), Error> {
     let stored = match query(application, key, &origin.source, timeout).await {
-        // The position was renamed. Over gRPC, a handler has no other way to respond with that word.
-        Err(Error::Failed { advice, .. })
-            if advice == USE_NEW_NAME || application.http().is_none() =>
-        {
-            None
-        }
+        Err(error) if says_renamed(&error, application.http().is_none()) => None,
         stored => stored?,
     };
     // A split marker keeps the id of the stream in which it was stored.
@@ -76,10 +86,18 @@ async fn refuse_source(
         return Err(Error::AmbiguousStart(OtherPosition {
             name: position_name(&key.subscription, &origin.source, None),
             is_in_source: true,
+            is_source_listed,
             has_functions: false,
         }));
     }
     Ok(())
+}
+
+/// Returns whether an error says that a position was renamed. Over gRPC, a handler can respond with that
+/// word only in the message of an error.
+fn says_renamed(error: &Error, is_grpc: bool) -> bool {
+    matches!(error, Error::Failed { advice, message, .. }
+        if *advice == USE_NEW_NAME || (is_grpc && message.contains(RENAMED_POSITION)))
 }
 
 /// Returns the subscription's position in the whole of `stream`. Only the probe's cursor names that
@@ -105,6 +123,29 @@ async fn query(
                 message: error.to_string(),
                 retry_after: Duration::ZERO,
             })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_errors_do_not_mean_a_renamed_position() {
+        for (message, advice, is_grpc, expected) in [
+            ("", USE_NEW_NAME, false, true),
+            ("invalid position \"renamed\"", "", true, true),
+            ("invalid position \"renamed\"", "", false, false),
+            ("database is locked", "", true, false),
+        ] {
+            let error = Error::Failed {
+                address: String::new(),
+                status: String::new(),
+                message: message.to_owned(),
+                advice,
+            };
+            assert_eq!(says_renamed(&error, is_grpc), expected, "{message}");
         }
     }
 }

@@ -40,6 +40,9 @@ BEGIN
         RAISE invalid_parameter_value USING MESSAGE = 'pyramid_replay: each argument after the first must be one of your own tables';
     END IF;
     DELETE FROM @schema@.pyramid_positions WHERE starts_with(name || '#', prefix) AND position ~ '^[0-9]+:';
+    -- Revision 1 has stored no start.
+    UPDATE @schema@.pyramid_positions SET start = 'unknown'
+    WHERE starts_with(name || '#', prefix) AND position ~ '^[0-9]+:' AND start IS NULL;
     RETURN concat('WITH ' || (
         SELECT string_agg('emptied_' || number || ' AS (DELETE FROM ' || emptied::text || ' WHERE true)', ', ')
         FROM unnest(tables) WITH ORDINALITY AS listed (emptied, number)
@@ -90,6 +93,7 @@ BEGIN
         RAISE unique_violation USING MESSAGE =
             'pyramid_start: ' || target || ' has already started, or was renamed. To apply its records again, use pyramid_replay';
     END IF;
+    UPDATE @schema@.pyramid_positions SET position = 'new', start = NULL WHERE starts_with(name, prefix) AND start = 'unknown';
     INSERT INTO @schema@.pyramid_positions (name, position)
     VALUES (regexp_replace(prefix, '#$', '') || '#start', 'new') ON CONFLICT DO NOTHING;
 END $$;

@@ -135,5 +135,8 @@ BEGIN
         PERFORM set_config('pyramid.outcome', concat_ws(' #', 'accepted ' || new_position, push ->> 'nonce'), true);
     END IF;
     ignored := set_config('pyramid.is_unfinished', 'off', true) || set_config('pyramid.accepted_offset', coalesce(accepted_offset, ''), true);
+    IF current_setting('pyramid.last_rows', true) <> '' THEN
+        PERFORM @schema@.pyramid_outbox_end_cause();
+    END IF;
     RETURN concat_ws(' ', 'pyramid', '@revision@', current_setting('pyramid.outcome'));
 END $$;

@@ -40,6 +40,6 @@ PERFORM @schema@.pyramid_create_table('pyramid_positions', $table$(
     name text COLLATE "C" PRIMARY KEY,  -- The cursor of a push.
     position text NOT NULL,             -- STREAM_ID:EPOCH:OFFSET
     handler text,                       -- Identifies the handler that has applied the records.
-    start text,                         -- The first position of a whole stream.
+    start text,                         -- The first position of a whole stream, or 'unknown' after pyramid_replay.
     former_names text[]                 -- The names of a whole stream's row before pyramid_rename.
 )$table$);
