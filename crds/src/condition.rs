@@ -184,6 +184,8 @@ pub mod reasons {
     pub const LOST_TRANSACTIONS: &str = "LostTransactions";
     /// `OutboxSending`: rows have waited for 10 s, or their sender has gone.
     pub const ROWS_WAITING: &str = "RowsWaiting";
+    /// `OutboxSending`: a database withholds rows until a person reviews them.
+    pub const ROWS_WITHHELD: &str = "RowsWithheld";
     /// `OutboxSending`: a pusher cannot count all rows of its database.
     pub const ROWS_UNKNOWN: &str = "RowsUnknown";
 

@@ -32,6 +32,7 @@ use pyramid_protocol::limits::{APPEND_RECORDS_MAX, PUSH_BYTES_MAX};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::Connect;
+use pyramid_sql::cause::PushCause;
 use pyramid_sql::ticket::{self, Checks, Outcome, SqlResponse};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
@@ -143,6 +144,8 @@ pub struct OtherPosition {
     pub(crate) name: String,
     /// Whether it is in a stream of which this stream is a copy.
     pub(crate) is_in_source: bool,
+    /// Whether the subscription still receives that source, and so still needs the position.
+    pub(crate) is_source_listed: bool,
     /// Whether the database has Pyramid's functions.
     pub(crate) has_functions: bool,
 }
@@ -508,7 +511,7 @@ impl ApplicationClient {
             let result = Box::pin(position_store::handle(writer, request)).await;
             return result.map(response_with);
         }
-        let (push, sent) = self.encode(request, deadline)?;
+        let (push, sent) = self.encode(request, None, deadline)?;
         self.send(push, sent, deadline).await
     }
 
@@ -517,10 +520,11 @@ impl ApplicationClient {
     pub(crate) async fn push_within_limit(
         &self,
         request: pb::PushRequest,
+        cause: Option<&PushCause>,
         records: u64,
         deadline: Duration,
     ) -> Result<Result<pb::PushResponse, Error>, Oversized> {
-        let (push, sent) = match self.encode(request, deadline) {
+        let (push, sent) = match self.encode(request, cause, deadline) {
             Ok(encoded) => encoded,
             Err(error) => return Ok(Err(error)),
         };
@@ -574,6 +578,7 @@ impl ApplicationClient {
     fn encode(
         &self,
         mut request: pb::PushRequest,
+        cause: Option<&PushCause>,
         deadline: Duration,
     ) -> Result<(EncodedPush<'_>, SentTicket), Error> {
         request.timeout_ms = timeout_ms(deadline);
@@ -581,7 +586,7 @@ impl ApplicationClient {
             nonce: NEXT_NONCE.fetch_add(1, Ordering::Relaxed),
             stream_id: request.next.unwrap_or_default().stream_id,
         };
-        let ticket = ticket::encode(&request, sent.nonce, self.checks.as_deref());
+        let ticket = ticket::encode(&request, sent.nonce, self.checks.as_deref(), cause);
         let ticket = ticket.ok_or(Error::Corrupt)?;
         let push = match &self.transport {
             Transport::Grpc(client) => {
@@ -646,6 +651,10 @@ impl ApplicationClient {
             Outcome::Elsewhere { stream_id, name } => Err(Error::AmbiguousStart(OtherPosition {
                 name,
                 is_in_source: stream_id != sent.stream_id,
+                is_source_listed: self
+                    .checks
+                    .as_ref()
+                    .is_some_and(|it| it.listed_sources.contains(&stream_id)),
                 has_functions: true,
             })),
         }

@@ -9,12 +9,14 @@
 //! | What the Writer has assigned | [`settings`], [`lease`] |
 //! | Records that cannot be delivered | [`halt`], [`halt_message`], [`skips`], [`moves`], [`parking`] |
 //! | An application without a position | [`start`] |
+//! | What a handler publishes | [`causes`], [`outputs`] |
 //! | When to try or check again | [`retry_delays`], [`position_checks`], [`claims`], [`application_health`] |
 //! | The positions of shards | [`resolver`], [`shard_group`] |
 
 mod action;
 pub(crate) mod application_health;
 mod archive;
+mod causes;
 mod claims;
 pub(crate) mod context;
 mod executor;
@@ -23,6 +25,7 @@ pub(crate) mod halt_message;
 pub(crate) mod lease;
 mod machine;
 mod moves;
+pub(crate) mod outputs;
 mod parking;
 pub(crate) mod position_checks;
 mod publisher;

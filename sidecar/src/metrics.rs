@@ -285,6 +285,13 @@ impl Collector for OutboxCollector {
              stream. Stable",
             backlogs().map(|(labels, backlog)| (labels, backlog.lost_transactions)),
         )?;
+        stream_gauges!(
+            "outbox_withheld_rows",
+            None,
+            "Rows that the outbox does not send until a person reviews them; counted up to 1000, and \
+             absent while unknown. Labels: stream. Stable",
+            backlogs().map(|(labels, backlog)| (labels, backlog.withheld_rows)),
+        )?;
         let name = "outbox_throttled";
         let help = "1 while the pusher polls its outbox less often, because its queries are \
                     expensive for the database. Stable";

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Timing};
+use crate::delivery::outputs::Outputs;
 use crate::error::Error;
 use crate::graceful_stop::GracefulStop;
 use crate::health::first_probe::FirstProbe;
@@ -338,6 +339,7 @@ pub(crate) async fn serve(
         routes.clone(),
         graceful_stop.stop_token().clone(),
     ));
+    let outputs = Arc::new(Outputs::new(routes.clone(), &parts.outboxes));
     let outboxes = Outbox::all(parts.outboxes);
     let registry = metrics.registry(board.clone(), &outboxes, routes.clone(), parts.certificate);
     let (mut watching, ops) = serve_ops(ops, &vitals, registry);
@@ -363,6 +365,7 @@ pub(crate) async fn serve(
             pod: parts.pod.clone(),
             workload: parts.workload.clone(),
             subscriptions: subscriptions.clone(),
+            outputs: Arc::clone(&outputs),
             board: board.clone(),
             metrics: metrics.clone(),
             // Each subscription has its own memory and push slots, so a hung application cannot
@@ -425,13 +428,22 @@ pub(crate) async fn serve(
         ops,
     }));
     vitals.set_serving();
+    let outcome = join_tasks(tasks, &stop).await;
+    watching.shutdown().await;
+    outcome
+}
+
+/// Waits for all tasks, and stops the others when one ends. Returns the first error.
+async fn join_tasks(
+    mut tasks: JoinSet<Result<(), Error>>,
+    stop: &CancellationToken,
+) -> Result<(), Error> {
     let mut outcome = Ok(());
     while let Some(ended) = tasks.join_next().await {
         stop.cancel();
         let ended = ended.map_err(Error::Task).flatten();
         outcome = outcome.and(ended);
     }
-    watching.shutdown().await;
     outcome
 }
 

@@ -23,6 +23,7 @@ use crate::config::Timing;
 use crate::delivery::application_health::HealthMonitor;
 use crate::delivery::context::WorkerContext;
 use crate::delivery::lease::Lease;
+use crate::delivery::outputs::Outputs;
 use crate::delivery::position_checks::CheckSchedule;
 use crate::delivery::settings::{ReceivedAssignment, StreamSettings, unsupported_reason};
 use crate::delivery::shard_group::ShardGroup;
@@ -51,6 +52,7 @@ pub(crate) struct SubscriptionTask {
     /// The name of the Pod's workload, and all of the Pod's subscriptions.
     pub(crate) workload: String,
     pub(crate) subscriptions: Vec<Arc<str>>,
+    pub(crate) outputs: Arc<Outputs>,
     pub(crate) board: StatusBoard,
     pub(crate) metrics: Metrics,
     pub(crate) memory: ReadBudget,
@@ -164,6 +166,8 @@ impl SubscriptionTask {
             }),
             application,
             identity,
+            assigned_ids: parking_lot::Mutex::default(),
+            outputs: Arc::clone(&self.outputs),
             metrics: self.metrics.clone(),
             board: self.board.clone(),
             push_slots: Arc::clone(&self.push_slots),
@@ -285,6 +289,8 @@ impl WorkerSet {
             self.retry_token.clone_from(&assignment.retry_token);
             self.shared.application.forget_mixed_connections();
         }
+        let ids = assignment.streams.iter().filter_map(|it| it.stream_id);
+        *self.shared.assigned_ids.lock() = ids.collect();
         let push_timeout = self.shared.timing.push_timeout;
         let is_http = self.shared.application.http().is_some();
         let unsupported = unsupported_reason(assignment, is_http);

@@ -52,6 +52,19 @@ pub(crate) enum Backend {
     Cluster(cluster::Args),
 }
 
+impl Backend {
+    /// Returns the Writer of a stream and the name of the stream on that Writer.
+    pub(crate) async fn resolve_stream(
+        self,
+        name: StreamName,
+    ) -> anyhow::Result<(WriterTarget, StreamName)> {
+        match self {
+            Self::Writer(target) => Ok((*target, name)),
+            Self::Cluster(cluster) => cluster.open().await?.resolve_stream(&name).await,
+        }
+    }
+}
+
 impl BackendArgs {
     /// Resolves the flags. Fails if they conflict, or if the selected `pyramid dev` is not running.
     pub(crate) fn resolve(self) -> anyhow::Result<Backend> {
@@ -101,15 +114,12 @@ impl BackendArgs {
             || (writer.pusher().is_none() && writer.has_no_target() && cluster.has_kubeconfig()))
     }
 
-    /// Returns the Writer of a stream and the name of the stream on that Writer.
+    /// Resolves the flags, and then works like [`Backend::resolve_stream`].
     pub(crate) async fn resolve_stream(
         self,
         name: StreamName,
     ) -> anyhow::Result<(WriterTarget, StreamName)> {
-        match self.resolve()? {
-            Backend::Writer(target) => Ok((*target, name)),
-            Backend::Cluster(cluster) => cluster.open().await?.resolve_stream(&name).await,
-        }
+        self.resolve()?.resolve_stream(name).await
     }
 
     /// Fails if the flags select a cluster, for commands that need direct access to a Writer.

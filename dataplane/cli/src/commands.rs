@@ -11,6 +11,7 @@ pub(crate) mod export;
 #[cfg(feature = "kubernetes")]
 pub(crate) mod install_check;
 pub(crate) mod keys;
+pub(crate) mod outbox;
 pub(crate) mod recover;
 pub(crate) mod replica;
 pub(crate) mod sql;

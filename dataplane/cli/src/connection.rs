@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use pyramid_client::{Client, connection, read};
+use pyramid_outbox::connection::Source;
 use pyramid_protocol::pb::DISK_ID_KEY;
 use pyramid_protocol::pb::v1::writer_client::WriterClient;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
@@ -344,6 +345,14 @@ impl WriterTarget {
     /// Returns the object store, if the Writer is that of `pyramid dev`.
     pub(crate) fn object_store(&self) -> Option<String> {
         self.dev.as_ref().map(|dev| dev.object_store.clone())
+    }
+
+    /// Returns the databases whose outboxes `pyramid dev` sends to a stream.
+    pub(crate) fn dev_outboxes(&self, stream: &StreamName) -> Vec<Source> {
+        let outboxes = self.dev.iter().flat_map(|dev| &dev.outboxes);
+        let sending =
+            outboxes.filter(|(streams, _)| streams.iter().any(|it| it == stream.as_str()));
+        sending.map(|(_, source)| source.clone()).collect()
     }
 
     /// Returns whether the object store is known to be a local directory.

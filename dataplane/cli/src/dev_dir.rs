@@ -26,6 +26,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use pyramid_outbox::connection::Source;
 use pyramid_runtime::{SystemEntropy, create_directory, sync_directory};
 use pyramid_storage::Keks;
 use serde::{Deserialize, Serialize};
@@ -362,6 +363,9 @@ pub(crate) struct DevInfo {
     pub(crate) object_store_http: bool,
     /// The key file that decrypts the objects.
     pub(crate) kek_file: PathBuf,
+    /// The outboxes, for `pyramid outbox review`. Their URLs can have a password.
+    #[serde(default)]
+    pub(crate) outboxes: Vec<(Vec<String>, Source)>,
 }
 
 impl DevInfo {

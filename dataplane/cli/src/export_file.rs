@@ -1,7 +1,7 @@
 //! Writes and checks an export: the records of a stream as JSON lines, between markers.
 //!
 //! ```json
-//! {"export":"start","stream":"orders","stream_id":4711}
+//! {"export":"start","stream":"orders","stream_id":4711,"epoch":0}
 //! {"export":"gap","from_offset":0,"to_offset":7}
 //! {"offset":7,"time_ms":1790000000000,"value":"tea","headers":[]}
 //! {"export":"cursor","name":"outbox","value":"12"}
@@ -44,6 +44,12 @@ pub(crate) enum Marker {
     Start {
         stream: String,
         stream_id: Option<u64>,
+        /// The history to which the offsets belong.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        epoch: Option<u64>,
+        /// Whether a recovery has left these records out of their stream.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        abandoned: bool,
     },
     /// These records are lost. The end is exclusive.
     Gap { from_offset: u64, to_offset: u64 },
@@ -75,6 +81,17 @@ impl Marker {
     }
 }
 
+/// The history of a stream from which an export takes its records.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum History {
+    /// The stream as this epoch has it.
+    Epoch(u64),
+    /// The records that this epoch wrote, and that a recovery has left out.
+    Abandoned(u64),
+    /// The stream was rebuilt from its chunks.
+    Unknown,
+}
+
 /// Prints an export. An import refuses it unless [`Self::finish`] has succeeded.
 pub(crate) struct ExportPrinter<'a> {
     output: &'a mut Output,
@@ -89,6 +106,7 @@ impl<'a> ExportPrinter<'a> {
     pub(crate) fn start(
         stream: &str,
         stream_id: u64,
+        history: History,
         offsets: Range<Offset>,
         output: &'a mut Output,
     ) -> anyhow::Result<Self> {
@@ -101,6 +119,11 @@ impl<'a> ExportPrinter<'a> {
         printer.marker(&Marker::Start {
             stream: stream.to_owned(),
             stream_id: Some(stream_id),
+            epoch: match history {
+                History::Epoch(epoch) | History::Abandoned(epoch) => Some(epoch),
+                History::Unknown => None,
+            },
+            abandoned: matches!(history, History::Abandoned(_)),
         })?;
         Ok(printer)
     }
@@ -178,7 +201,8 @@ impl<'a> ExportPrinter<'a> {
 pub(crate) struct ExportMetadata {
     pub(crate) cursors: Vec<pb::SetCursor>,
     pub(crate) notices: Vec<String>,
-    /// What the import copies, unless the export is of the same stream or names no id.
+    /// What the import copies, unless the export is of the same stream, has abandoned records or
+    /// names no id.
     pub(crate) origin: Option<Origin>,
     /// Whether the export has a record at each of its offsets.
     pub(crate) is_gapless: bool,
@@ -192,8 +216,8 @@ pub(crate) struct ExportChecker {
     /// Whether the export is of that stream, and so of a history that a recovery has abandoned. An
     /// outbox sends such records again by itself, so its records and cursors are left out.
     is_salvage: bool,
-    /// The name and the id of the exported stream, if that is another one.
-    source: Option<(String, u64)>,
+    /// The name, the id and the epoch of the exported stream, if the import makes a copy of it.
+    source: Option<(String, u64, Option<u64>)>,
     record_count: u64,
     outbox_record_count: u64,
     phase: Phase,
@@ -248,12 +272,17 @@ impl ExportChecker {
         );
         self.metadata.notices.extend(marker.notice());
         match marker {
-            Marker::Start { stream, stream_id } if self.phase == Phase::Empty => {
+            Marker::Start {
+                stream,
+                stream_id,
+                epoch,
+                abandoned,
+            } if self.phase == Phase::Empty => {
                 self.phase = Phase::Started;
                 self.is_salvage = stream_id.is_some() && stream_id == self.target_id;
                 self.source = stream_id
-                    .filter(|_| !self.is_salvage)
-                    .map(|id| (stream, id));
+                    .filter(|_| !self.is_salvage && !abandoned)
+                    .map(|id| (stream, id, epoch));
             }
             Marker::Start { .. } => {
                 bail!("an export starts within the input; import it separately")
@@ -280,14 +309,16 @@ impl ExportChecker {
                 );
                 self.phase = Phase::Ended;
                 let ids = self.source.take().zip(self.target_id);
-                self.metadata.origin = ids.map(|((source, source_id), copy_id)| Origin {
-                    source,
-                    source_id,
-                    first_offset,
-                    next_offset,
-                    copy_id,
-                    copy_next_offset: None,
-                });
+                self.metadata.origin =
+                    ids.map(|((source, source_id, source_epoch), copy_id)| Origin {
+                        source,
+                        source_id,
+                        source_epoch,
+                        first_offset,
+                        next_offset,
+                        copy_id,
+                        copy_next_offset: None,
+                    });
                 self.metadata.is_gapless =
                     next_offset.checked_sub(first_offset) == Some(self.record_count);
             }
@@ -320,5 +351,28 @@ impl ExportChecker {
         );
         self.line_count += 1;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origin_has_the_epoch_and_abandoned_records_have_none() {
+        for (fields, expected) in [
+            ("", Some(None)),
+            (r#","epoch":3"#, Some(Some(3))),
+            (r#","epoch":3,"abandoned":true"#, None),
+        ] {
+            let start = format!(r#"{{"export":"start","stream":"a","stream_id":7{fields}}}"#);
+            let end = r#"{"export":"end","first_offset":0,"next_offset":0,"line_count":2}"#;
+            let mut checker = ExportChecker::new(Some(8));
+            for line in [start.as_str(), end] {
+                checker.marker(serde_json::from_str(line).unwrap()).unwrap();
+            }
+            let origin = checker.finish().unwrap().origin;
+            assert_eq!(origin.map(|it| it.source_epoch), expected, "{fields}");
+        }
     }
 }

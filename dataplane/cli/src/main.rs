@@ -49,8 +49,8 @@ use pyramid_runtime::threads;
 #[cfg(feature = "kubernetes")]
 use crate::commands::install_check;
 use crate::commands::{
-    bench, certificate, chunk, console, dev, discard, drain, export, keys, recover, replica, sql,
-    stream, sub, test_app, verify,
+    bench, certificate, chunk, console, dev, discard, drain, export, keys, outbox, recover,
+    replica, sql, stream, sub, test_app, verify,
 };
 use crate::demo_build::IS_DEMO_BUILD;
 use crate::exit::{EXIT_PROBLEMS, EXIT_USAGE, ErrorList, ProblemsError, UsageError};
@@ -104,6 +104,8 @@ enum Command {
     Stream(Box<stream::Args>),
     /// Show the lag of subscriptions, pause them, and retry or skip records.
     Sub(sub::Args),
+    /// Review the rows that an outbox withholds, and repair an outbox that has stopped.
+    Outbox(Box<outbox::Args>),
     /// Show streams, records and lag in the browser.
     Console(Box<console::Args>),
     /// Print the migration for your database: the positions of handlers, and the outbox.
@@ -183,6 +185,7 @@ fn main() -> ExitCode {
             Command::Drain(args) => Box::pin(drain::run(args, &mut output)).await,
             Command::Keys(args) => Box::pin(keys::run(args, &mut output)).await,
             Command::Sub(args) => Box::pin(sub::run(args, &mut output)).await,
+            Command::Outbox(args) => Box::pin(outbox::run(*args, &mut output)).await,
             Command::Console(args) => Box::pin(console::run(*args, &mut output)).await,
             Command::TestApp(args) => return Box::pin(test_app::run(*args, &mut output)).await,
             Command::Replica(args) => Box::pin(replica::run(args, &mut output)).await,

@@ -1,12 +1,13 @@
 //! The rules for producer cursors: named values that an append compares and stores together
 //! with its records.
 //!
-//! The Writer does not interpret names or values. A relay stores each of its positions under
-//! its [`position_name`](crate::shard::position_name).
+//! The Writer interprets no values, and only the names of [outboxes](crate::outbox). A relay stores
+//! each of its positions under its [`position_name`](crate::shard::position_name).
 
 use prost::Message as _;
 
 use crate::limits::{CURSOR_NAME_BYTES_MAX, CURSOR_OTHERS_MAX, CURSOR_VALUE_BYTES_MAX};
+use crate::outbox::is_watermark;
 use crate::pb::v1::{AppendRequest, CursorUpdate, Reason, Refusal};
 
 impl CursorUpdate {
@@ -45,9 +46,10 @@ impl CursorUpdate {
                 "an append may store at most {CURSOR_OTHERS_MAX} other cursors"
             )));
         }
-        if has_records && !self.others.is_empty() {
+        if has_records && !self.others.keys().all(|it| is_watermark(it)) {
             return Err(invalid(
-                "an append that stores other cursors must have no records",
+                "an append that stores other cursors must have no records, unless they are the \
+                 watermarks of an outbox",
             ));
         }
         if self.others.contains_key(&self.name) {
@@ -169,13 +171,25 @@ mod tests {
     }
 
     #[test]
-    fn only_a_plain_move_may_have_records() {
+    fn only_a_move_with_at_most_watermarks_may_have_records() {
         for (update, expected) in [
             (update("c", "", "1"), [true, true]),
             (update("c", "1", "2"), [true, true]),
             (update("c", "", ""), [true, false]),
             (update("c", "1", "1"), [true, false]),
             (with_other("d", "1"), [true, false]),
+            (with_other("outbox-sent-a:b", "1"), [true, true]),
+            (with_other("outbox-sent-a:b", ""), [false, false]),
+            (with_other("outbox-paused", "1"), [true, false]),
+            (
+                CursorUpdate {
+                    others: ["outbox-sent-a:b", "d"]
+                        .map(|it| (it.into(), "1".into()))
+                        .into(),
+                    ..update("c", "1", "2")
+                },
+                [true, false],
+            ),
             (
                 CursorUpdate {
                     next: "1".into(),

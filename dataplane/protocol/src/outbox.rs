@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
-use crate::pb::v1::{FlushTicket, OutboxBacklog, Reason};
+use crate::pb::v1::{FlushTicket, OutboxBacklog, OutboxState, Reason};
 
 /// Starts the name of each outbox's cursor, which ends with the identity of the database.
 pub const CURSOR_PREFIX: &str = "outbox-";
+
+/// Starts the name of a watermark: the cursor that records up to which input the rows of a handler are
+/// in the stream. `SUBSCRIPTION:STREAM` follows, and sometimes `#` and a further word.
+pub const WATERMARK_PREFIX: &str = "outbox-sent-";
 
 /// While a stream has a cursor with this name, no pusher sends to it or changes its rows.
 pub const PAUSE_CURSOR: &str = "outbox-paused";
@@ -26,11 +30,20 @@ pub const DATABASE: &str = "DATABASE";
 /// The error of an outbox whose tables or functions are missing, incomplete or outdated.
 pub const NOT_INSTALLED: &str = "NOT_INSTALLED";
 
+/// The error of an outbox that cannot tell whether the stream already has its next rows.
+pub const REVIEW_NEEDED: &str = "REVIEW_NEEDED";
+
+/// The error of an outbox that would have to send rows again that it has deleted.
+pub const ROWS_EXPIRED: &str = "ROWS_EXPIRED";
+
 /// A row that has waited this long is late. An election or a takeover by another Pod takes less.
 const LATE_ROW_AGE: Duration = Duration::from_secs(10);
 
 /// The SQL stops counting rows at this number.
 pub const COUNTED_ROWS_MAX: u64 = 10_000;
+
+/// The SQL stops counting withheld rows at this number.
+pub const WITHHELD_ROWS_MAX: u64 = 1000;
 
 /// The error in a report on a stream that has rows, but that the reporting pusher does not send.
 pub const NOT_LISTED: &str = "NOT_LISTED";
@@ -40,6 +53,25 @@ impl OutboxBacklog {
     #[must_use]
     pub fn is_late(&self) -> bool {
         self.unsent_rows > 0 && Duration::from_millis(self.oldest_age_ms) >= LATE_ROW_AGE
+    }
+}
+
+impl OutboxState {
+    /// Returns a key that sorts the worst state first.
+    #[must_use]
+    pub fn rank(self) -> u8 {
+        match self {
+            Self::Unspecified => 0,
+            Self::Failing => 1,
+            Self::LostTransactions => 2,
+            Self::RowsWaiting => 3,
+            Self::Paused => 4,
+            // A rebuilt database withholds rows, and its predecessor has no sender.
+            Self::RowsWithheld => 5,
+            Self::NoSender => 6,
+            Self::RowsUnknown => 7,
+            Self::Sending => 8,
+        }
     }
 }
 
@@ -67,10 +99,16 @@ pub fn cursor_name(database_id: &str) -> String {
     format!("{CURSOR_PREFIX}{database_id}")
 }
 
-/// Returns whether a cursor with this name is the position of an outbox, or its pause.
+/// Returns whether a cursor with this name belongs to outboxes: a position, a watermark or the pause.
 #[must_use]
 pub fn is_outbox_cursor(name: &str) -> bool {
     name.starts_with(CURSOR_PREFIX)
+}
+
+/// Returns whether a cursor with this name is a watermark, which belongs to no single database.
+#[must_use]
+pub fn is_watermark(name: &str) -> bool {
+    name.starts_with(WATERMARK_PREFIX)
 }
 
 /// Returns whether the text has the length and the characters of a UUID, as PostgreSQL prints it.

@@ -124,10 +124,31 @@ BEGIN
     PERFORM @schema@.pyramid_outbox_set_target(stream_name, new_target);
 END $$;
 
--- Turns a copy of a database into an independent database. Returns how many of the deleted rows were not
--- known to be archived.
+-- Turns a copy of a database into an independent database. Returns how many rows it has withheld, because they
+-- were not known to be archived.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_detach() RETURNS bigint LANGUAGE plpgsql AS $$
 BEGIN
 -- include: check_schema.sql
     RETURN @schema@.pyramid_outbox_start_afresh();
+END $$;
+
+-- Assigns the rows and the batches of a stream to another stream, such as its restored copy.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_rename(old_name text, new_name text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+-- include: check_schema.sql
+    PERFORM @schema@.pyramid_outbox_reassign(old_name, new_name);
+END $$;
+
+-- Returns the withheld rows, in their order.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_withheld()
+RETURNS TABLE (stream text, mark uuid, reason text, key bytea, value bytea, headers jsonb) STABLE LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
+    SELECT stream, mark, @schema@.pyramid_outbox_reason(id), key, value, headers FROM @schema@.pyramid_outbox
+    WHERE NOT is_tracked AND id >= 1::bigint << 62 ORDER BY stream, id
+$$;
+
+-- Deletes the rows that are withheld for a reason, and returns their number.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_drop_withheld(reason text) RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+-- include: check_schema.sql
+    RETURN @schema@.pyramid_outbox_delete_withheld(reason);
 END $$;

@@ -40,13 +40,17 @@ DECLARE
 -- include: install/digest.sql
     $digest$;
 
-    -- Every function names Pyramid's objects with their schema, so that no search_path can redirect it.
+    -- @schema@ stands for the schema. Every function names Pyramid's objects with it, so that no search_path can redirect it.
     installation CONSTANT text := replace(replace($installation$ DO $statements$
 DECLARE
     old_objects CONSTANT oid[] := ARRAY(
         SELECT oid FROM pg_proc WHERE pronamespace = '@schema@'::regnamespace AND proname ~ '@names@'
         UNION ALL
         SELECT oid FROM pg_class WHERE relnamespace = '@schema@'::regnamespace AND relname ~ '@names@'
+    );
+    -- Above READ COMMITTED, an overlapping migration can leave two visible versions of the function.
+    old_owner CONSTANT oid := (
+        SELECT proowner FROM pg_proc WHERE oid = to_regprocedure('@schema@.pyramid_outbox_poll(text[], text[], boolean)') LIMIT 1
     );
     is_from_revision_1 CONSTANT boolean := EXISTS (
         SELECT FROM pg_proc WHERE oid = to_regprocedure('@schema@.pyramid_revision()') AND prosrc = 'SELECT 1'
@@ -73,6 +77,10 @@ BEGIN
 
 -- include: outbox/tables.sql
 
+-- include: outbox/withhold.sql
+
+-- include: outbox/cause.sql
+
 -- include: outbox/publish.sql
 
 -- include: outbox/triggers.sql
@@ -94,6 +102,8 @@ BEGIN
 -- include: outbox/poll.sql
 
 -- include: outbox/repair.sql
+
+-- include: outbox/review.sql
 
 -- include: grant.sql
 

@@ -5,6 +5,7 @@
 
 #![warn(missing_docs)]
 
+pub mod cause;
 mod migration;
 mod revision;
 pub mod ticket;

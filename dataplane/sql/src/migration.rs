@@ -32,6 +32,7 @@ const PARTS: &[(&str, &str)] = parts![
     "install/privileges.sql",
     "outbox/batches.sql",
     "outbox/catch_up.sql",
+    "outbox/cause.sql",
     "outbox/chain.sql",
     "outbox/expire.sql",
     "outbox/identity.sql",
@@ -39,10 +40,12 @@ const PARTS: &[(&str, &str)] = parts![
     "outbox/poll.sql",
     "outbox/publish.sql",
     "outbox/repair.sql",
+    "outbox/review.sql",
     "outbox/tables.sql",
     "outbox/triggers.sql",
     "outbox/upgrade.sql",
     "outbox/wait.sql",
+    "outbox/withhold.sql",
     "positions/edit.sql",
     "positions/guard.sql",
     "positions/locks.sql",
@@ -57,11 +60,16 @@ const PARTS: &[(&str, &str)] = parts![
 #[must_use]
 pub fn migration(database: Database) -> String {
     match database {
-        Database::Postgresql => expand(include_str!("../postgresql/migration.sql"))
-            .replace("@revision@", &REVISION.to_string()),
+        Database::Postgresql => fill_in(&expand(include_str!("../postgresql/migration.sql"))),
         Database::Mysql => include_str!("../mysql.sql").to_owned(),
         Database::Sqlite => include_str!("../sqlite.sql").to_owned(),
     }
+}
+
+/// Fills in the revision, and shortens the placeholder that the migration replaces with the schema.
+fn fill_in(text: &str) -> String {
+    text.replace("@revision@", &REVISION.to_string())
+        .replace("@schema@", "@@")
 }
 
 /// Replaces each line that includes a part with the text of that part, without the part's comments.
@@ -74,10 +82,20 @@ fn expand(text: &str) -> String {
     text.split_inclusive('\n').map(expand_line).collect()
 }
 
-/// With its comments, the migration would not fit into one argument of a program, as for `psql -c`.
+/// With its comments and its indentation, the migration would not fit into one argument of a program, as for `psql -c`.
 fn expand_part(part: &str) -> String {
-    let is_code = |line: &&str| !line.trim_start().starts_with("--");
-    expand(part).split_inclusive('\n').filter(is_code).collect()
+    let text = expand(part);
+    let lines = text.lines().map(str::trim_start);
+    lines
+        .filter(|line| !line.is_empty() && !line.starts_with("--"))
+        .flat_map(|line| {
+            [
+                line.split_once("  -- ")
+                    .map_or(line, |(code, _)| code.trim_end()),
+                "\n",
+            ]
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -88,8 +106,7 @@ mod tests {
     fn migration_has_every_part_and_the_revision() {
         let sql = migration(Database::Postgresql);
         for (path, part) in PARTS {
-            let part = expand_part(part).replace("@revision@", &REVISION.to_string());
-            assert!(sql.contains(&part), "{path}");
+            assert!(sql.contains(&fill_in(&expand_part(part))), "{path}");
         }
         assert!(!sql.contains("-- include"));
         assert!(sql.contains(&format!("own_revision CONSTANT integer := {REVISION};")));

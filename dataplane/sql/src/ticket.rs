@@ -14,6 +14,7 @@ use pyramid_protocol::{Position, PositionToken};
 use serde::Serialize;
 
 use crate::REVISION;
+use crate::cause::PushCause;
 
 /// The start of each response.
 const RESPONSE_PREFIX: &str = "pyramid ";
@@ -23,7 +24,8 @@ pub const RENAMED_POSITION: &str = "renamed";
 
 /// The advice for [`RENAMED_POSITION`].
 pub const USE_NEW_NAME: &str = "this subscription's positions were renamed, so use its new \
-    name; see docs/guides/change-a-database.md#rename-a-subscription";
+    name, or rename them back with pyramid_rename; see \
+    docs/guides/change-a-database.md#rename-a-subscription";
 
 const RETURN_UNCHANGED: &str = "return the text of pyramid_finish() unchanged";
 
@@ -44,6 +46,8 @@ struct Ticket<'a> {
     nonce: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     checks: Option<&'a Checks>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<&'a PushCause>,
 }
 
 /// What a ticket asks of the SQL beyond the push itself. Most tickets have none, because it costs
@@ -56,9 +60,12 @@ pub struct Checks {
     /// The other subscriptions of the same Pod. Their positions are never those of a former name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<String>,
-    /// The ids of the streams of which this stream is a copy.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub sources: Vec<String>,
+    /// The first copied offset of each stream of which this stream is a copy, by that stream's id.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub sources: BTreeMap<u64, u64>,
+    /// The other streams that the pusher still delivers. Only the advice for a refusal needs them.
+    #[serde(skip)]
+    pub listed_sources: Vec<u64>,
     /// The stream's first offset, if the subscription starts at the earliest record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_offset: Option<u64>,
@@ -69,7 +76,12 @@ pub struct Checks {
 
 /// Returns the ticket of a push, or `None` if a position is invalid. The response repeats `nonce`.
 #[must_use]
-pub fn encode(push: &pb::PushRequest, nonce: u32, checks: Option<&Checks>) -> Option<String> {
+pub fn encode(
+    push: &pb::PushRequest,
+    nonce: u32,
+    checks: Option<&Checks>,
+    cause: Option<&PushCause>,
+) -> Option<String> {
     let token = |at: pb::Position| Position::try_from(at).ok().map(PositionToken);
     let cursors = push.positions.keys();
     let prefix = cursors.fold(push.cursor.as_str(), |it, other| common_prefix(it, other));
@@ -90,6 +102,7 @@ pub fn encode(push: &pb::PushRequest, nonce: u32, checks: Option<&Checks>) -> Op
         timeout_ms: push.timeout_ms,
         nonce: format!("{nonce:08x}"),
         checks,
+        cause,
     };
     let encoded = BASE64_STANDARD.encode(serde_json::to_vec(&ticket).ok()?);
     Some(format!("{REVISION}.{encoded}"))
@@ -123,7 +136,8 @@ pub enum Outcome {
     Elsewhere {
         /// The id of the stream in the other position.
         stream_id: u64,
-        /// The name of that position, without a shard.
+        /// The name of that position, without a shard. It ends in `#start` if the refusal is for a replay
+        /// whose first start is unknown.
         name: String,
     },
 }
@@ -209,17 +223,19 @@ mod tests {
             ..pb::PushRequest::default()
         };
         let checks = Checks {
+            sources: [(6, 60)].into(),
+            listed_sources: vec![6],
             first_offset: Some(2),
             ..Checks::default()
         };
-        let ticket = encode(&push, 26, Some(&checks)).unwrap();
+        let ticket = encode(&push, 26, Some(&checks), None).unwrap();
         let json = BASE64_STANDARD.decode(ticket.strip_prefix(&format!("{REVISION}.")).unwrap());
         assert_eq!(
             serde_json::from_slice::<Value>(&json.unwrap()).unwrap(),
             json!({
                 "prefix": "s:", "cursor": "é", "base": null, "next": "7:1:3", "timeout_ms": 30_000,
                 "positions": {"7:1:3": ["è#0/2"], "7:1:4": ["è#1/2"], "7:1:9": ["é"]},
-                "nonce": "0000001a", "checks": {"first_offset": 2},
+                "nonce": "0000001a", "checks": {"sources": {"6": 60}, "first_offset": 2},
             })
         );
     }
@@ -244,7 +260,7 @@ mod tests {
             timeout_ms: u32::MAX,
             ..pb::PushRequest::default()
         };
-        let ticket = encode(&push, u32::MAX, None).unwrap();
+        let ticket = encode(&push, u32::MAX, None, None).unwrap();
         assert!(ticket.len() <= TICKET_BYTES_MAX, "{}", ticket.len());
         assert!(ticket.bytes().all(|it| it.is_ascii_graphic()));
     }

@@ -300,6 +300,7 @@ mod tests {
             let expected = Skip {
                 at: Some(at),
                 resume_at,
+                reason: skip(at).reason,
                 ..Skip::default()
             };
             assert_eq!(

@@ -136,9 +136,10 @@ pub fn add_writer(words: &mut Vec<String>, addresses: &str) {
     }
 }
 
-/// Returns whether a server's command is about a stream or a subscription, and is not only mentioned.
+/// Returns whether a server's command is about a stream, its outbox or a subscription, and is not only
+/// mentioned.
 fn reaches_writer(words: &[String]) -> bool {
-    matches!(words, [program, group, _, _, ..] if program == "pyramid" && (group == "stream" || group == "sub"))
+    matches!(words, [program, group, _, _, ..] if program == "pyramid" && ["outbox", "stream", "sub"].contains(&group.as_str()))
 }
 
 /// Sets the [`Completer`] of this process. Only the first call has an effect.
@@ -286,6 +287,10 @@ mod tests {
                 add_namespace
             ),
             "`pyramid sub skip shop/a --stream b/c --namespace shop` or `pyramid sub move`"
+        );
+        assert_eq!(
+            complete_with("`pyramid outbox review shop/a`", add_namespace),
+            "`pyramid outbox review shop/a --namespace shop`"
         );
     }
 }

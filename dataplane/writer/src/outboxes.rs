@@ -2,8 +2,11 @@
 //!
 //! All Pods of a database report, and the most telling report is kept. A new leader has no reports, but
 //! the stream's cursors still name its outboxes, so a missing report never passes for good news.
+//!
+//! A copy of a database has a report of its own, which never speaks for the original.
 
 mod advice;
+mod copies;
 mod flush;
 mod status;
 
@@ -22,6 +25,8 @@ use pyramid_runtime::text::truncate;
 use pyramid_state::{Cursors, ProducerCursor, State, Stream, Tenant};
 use tokio::time::Instant;
 
+pub(crate) use self::copies::PUSHER_BYTES;
+use self::copies::RunningPushers;
 use self::flush::{FlushRequests, TicketReceiver};
 use self::status::Outbox;
 use crate::memory::MemoryReservation;
@@ -53,6 +58,7 @@ struct Reports {
     /// The term in which the reports arrived. In between two terms, another leader got newer ones.
     term: Option<u64>,
     by_stream: BTreeMap<StreamId, Vec<Entry>>,
+    pushers: RunningPushers,
     flushes: FlushRequests,
     expired_at: Option<Instant>,
 }
@@ -62,6 +68,7 @@ impl Reports {
     fn enter(&mut self, term: u64) {
         if self.term.replace(term) != Some(term) {
             self.by_stream.clear();
+            self.pushers = RunningPushers::default();
             self.flushes = FlushRequests::default();
         }
     }
@@ -80,6 +87,8 @@ pub(crate) struct Entry {
     received_at: Instant,
     cursor_name: String,
     had_cursor: bool,
+    /// Whether the database had an original when the report arrived.
+    is_copy: bool,
     /// The last flush that any Pod of the database has completed.
     flushed: Option<pb::FlushTicket>,
     _memory: MemoryReservation,
@@ -90,6 +99,7 @@ impl Entry {
     pub(crate) fn new(
         reporter: &Caller,
         report: pb::ReportOutboxRequest,
+        is_copy: bool,
         cursors: &Cursors,
         memory: MemoryReservation,
     ) -> Self {
@@ -102,6 +112,7 @@ impl Entry {
             report,
             received_at: Instant::now(),
             had_cursor: cursors.get(&cursor_name).is_some(),
+            is_copy,
             cursor_name,
             _memory: memory,
         }
@@ -140,6 +151,7 @@ impl Entry {
             && self.report.database_name != other.report.database_name;
         self.tenant == other.tenant
             && self.cursor_name == other.cursor_name
+            && self.report.copy_id == other.report.copy_id
             && !is_other_database
             && (self.report.instance == other.report.instance
                 || !(has_own_entry(self) || has_own_entry(other)))
@@ -158,19 +170,26 @@ impl Entry {
     }
 
     /// Returns whether `new`, which is about another database, ends this report. A Pod that has never
-    /// sent anything may have had a wrong URL, which a newer Pod corrects.
+    /// sent anything may have had a wrong URL, which a newer Pod corrects. And one copy of a
+    /// database takes the place of another that has no pusher.
     fn is_ended_by(&self, new: &Self) -> bool {
         let has_rows = self.report.backlog.is_some_and(|it| it.unsent_rows > 0)
             || self.report.unserved_backlog.is_some();
         let is_successor = new.report.error != NOT_LISTED && new.uptime() < self.uptime();
         let is_replaced = !self.had_cursor && !has_rows && self.has_gone() && is_successor;
-        self.report.instance == new.report.instance || is_replaced
+        let is_taken_over = self.cursor_name == new.cursor_name
+            && self.report.copy_id != new.report.copy_id
+            && (self.report.has_stopped || self.has_gone())
+            && !new.is_copy;
+        self.report.instance == new.report.instance || is_replaced || is_taken_over
     }
 
     /// Removing the cursor is how a user declares that the database is gone for good. Revoking
     /// a guest's permission ends the guest's report, which the guest can no longer replace.
     fn has_expired(&self, stream: &Stream) -> bool {
         let is_obsolete = match stream.cursors.get(&self.cursor_name) {
+            // The stream is not waiting for the rows of a copy.
+            _ if self.is_copy => true,
             // A running pusher repeats this report for as long as the rows wait.
             _ if self.report.error == NOT_LISTED && !self.report.has_stopped => true,
             // The pusher has neither found an outbox nor failed to.
@@ -183,10 +202,32 @@ impl Entry {
 }
 
 impl Outboxes {
-    /// Stores a report that this replica has received as the leader of `term`.
-    pub(crate) fn insert(&self, term: u64, stream_id: StreamId, new: Entry) {
+    /// Returns whether the database of a report is a copy whose original has a running pusher. Returns
+    /// `None` if no such pusher is known, but the leader `may_lack_reports`.
+    pub(crate) fn has_original(
+        &self,
+        term: u64,
+        reporter: &Caller,
+        report: &pb::ReportOutboxRequest,
+        may_lack_reports: bool,
+    ) -> Option<bool> {
         let mut reports = self.0.lock();
         reports.enter(term);
+        (reports.pushers).has_original(&reporter.tenant(), report, may_lack_reports)
+    }
+
+    /// Stores a report that this replica has received as the leader of `term`. `pusher_memory` has
+    /// [`PUSHER_BYTES`].
+    pub(crate) fn insert(
+        &self,
+        term: u64,
+        stream_id: StreamId,
+        new: Entry,
+        pusher_memory: MemoryReservation,
+    ) {
+        let mut reports = self.0.lock();
+        reports.enter(term);
+        (reports.pushers).update(&new.tenant, &new.report, pusher_memory);
         let flushed = new.flushed.filter(|it| reports.flushes.has_issued(*it));
         let entries = reports.by_stream.entry(stream_id).or_default();
         let is_same = |it: &Entry| it.is_same_outbox(&new);
@@ -216,6 +257,7 @@ impl Outboxes {
             return;
         }
         reports.expired_at = Some(Instant::now());
+        reports.pushers.remove_silent();
         reports.flushes.retain(|id| state.stream(id).is_some());
         reports.by_stream.retain(|id, entries| {
             let stream = state.stream(*id);
@@ -251,7 +293,8 @@ impl Outboxes {
         });
         let outboxes = outboxes.into_iter().map(|(_, it)| it);
         let mut outboxes: Vec<_> = outboxes.chain(silent.into_iter().map(|it| it.1)).collect();
-        outboxes.sort_by_key(Outbox::state);
+        // Most callers show only the first outbox, so a copy would hide its original.
+        outboxes.sort_by_key(|it| (it.is_copy, it.state().rank()));
         let omitted = outboxes.len().saturating_sub(len_max);
         let shown = outboxes.iter().take(len_max).map(Outbox::to_status);
         (shown.collect(), u32::try_from(omitted).unwrap_or(u32::MAX))
@@ -294,6 +337,7 @@ impl Outboxes {
         let expects_sender = may_lack_reports || outboxes.iter().any(is_starting);
         let reported = outboxes
             .into_iter()
+            .filter(|(it, _)| !it.is_copy)
             .map(|(it, outbox)| (it.flushed, outbox));
         let all = reported.chain(silent.into_iter().map(|(_, outbox)| (None, outbox)));
         let judged = all.map(|(flushed, it)| flush::judge(it, flushed, ticket, expects_sender));
@@ -326,10 +370,10 @@ impl<'a> Listing<'a> {
         let mut reported = BTreeSet::new();
         for entry in entries {
             let name = entry.cursor_name.as_str();
-            // Another tenant's report does not speak for the owner of the cursor.
+            // Neither a copy's report nor another tenant's speaks for the owner of the cursor.
             let cursor = cursors
                 .get(name)
-                .filter(|it| it.is_of_tenant(&entry.tenant));
+                .filter(|it| !entry.is_copy && it.is_of_tenant(&entry.tenant));
             if cursor.is_some() {
                 reported.insert(name);
             }
@@ -347,6 +391,7 @@ impl<'a> Listing<'a> {
                 report: Some((&entry.report, entry.received_at.elapsed())),
                 error: (&entry.report.error, entry.report.cause()),
                 has_gone: entry.has_gone(),
+                is_copy: entry.is_copy,
                 is_paused,
             };
             outboxes.push((entry, outbox));
@@ -362,6 +407,7 @@ impl<'a> Listing<'a> {
                     report: None,
                     error: ("", pb::OutboxCause::Unspecified),
                     has_gone: true,
+                    is_copy: false,
                     is_paused,
                 };
                 (cursor, outbox)

@@ -12,9 +12,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx
 
-from harness import ROOT, TestCase
+from harness import TestCase, page_section
 
-GUIDE = (ROOT / "docs/guides/deliver-to-a-sink.md").read_text()
+GUIDE = page_section("docs/guides/receive-webhooks.md", "Deliver batches to a sink")
 CREATE, DEV, APPEND, QUERY, READ_PARKED, ERASE, MANIFESTS, BENTHOS_CONFIG, BENTHOS_DEV, BENTHOS_START = re.findall(r"(?s)```\w+\n(.*?)```", GUIDE)
 CLICKHOUSE_SETTINGS = """<yandex>
   <logger><console>1</console><level>fatal</level></logger>

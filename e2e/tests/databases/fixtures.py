@@ -64,8 +64,7 @@ def is_listening(port, host=HOST):
 
 
 def code_blocks(page, heading):
-    section = (harness.ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(r"(?s)```\w+\n(.*?)```", section)
+    return re.findall(r"(?s)```\w+\n(.*?)```", harness.page_section(page, heading))
 
 
 def positions_of(db, locking=""):

@@ -1,6 +1,7 @@
 """A Writer with the stream `orders`, a database with an outbox, and the pushers that send it."""
 
 import json
+import os
 import re
 import shutil
 import sys
@@ -103,9 +104,9 @@ class Pusher:
         return self.test.until(f"the pusher advises {word}", commands)[-1]
 
     def wait_idle(self, stream="orders"):
-        idle = {"unsent_rows": 0, "oldest_unsent_age_seconds": 0, "paused": 0, "lost_transactions": 0}
+        idle = {"unsent_rows": 0, "oldest_unsent_age_seconds": 0, "paused": 0, "lost_transactions": 0, "withheld_rows": 0}
         self.test.until(f"the pusher reports that {stream} is sent", lambda: (gauges := self.metrics(stream)).keys() == idle.keys()
-                        and gauges | {"lost_transactions": 0} == idle)
+                        and gauges | {"lost_transactions": 0, "withheld_rows": 0} == idle)
 
 
 class DatabaseTest(TestCase):
@@ -185,7 +186,7 @@ class OutboxTest(DatabaseTest):
         def is_sent():
             [(is_waiting, last_batch, start)] = (db or self.db).query("""
                 SELECT EXISTS (SELECT FROM pyramid_outbox_queue WHERE stream = %(stream)s)
-                           OR EXISTS (SELECT FROM pyramid_outbox WHERE stream = %(stream)s AND NOT is_tracked),
+                           OR EXISTS (SELECT FROM pyramid_outbox WHERE stream = %(stream)s AND NOT is_tracked AND id < 1::bigint << 62),
                        (SELECT name FROM pyramid_outbox_batches WHERE stream = %(stream)s ORDER BY number DESC LIMIT 1),
                        coalesce((SELECT start_number FROM pyramid_outbox_streams WHERE stream = %(stream)s), 0)""", {"stream": stream})
             cursor = self.cursor(stream, self.cursor_name(db))
@@ -264,22 +265,22 @@ class PooledTest(OutboxTest):
     def resume(self):
         self.follow_guide("cursor rm orders outbox-paused")
 
-    def set_cursor(self, has_stream_gone_back=False, **replacements):
-        """Follows the guide for an outbox that has stopped."""
-        printed = self.follow_guide("COPY sent FROM STDIN", **replacements).partition("last_batch_in_stream")[2].split()[1]
-        batches = self.db.query(from_guide("AS cursor, name, number"))
-        fallback = batches[0] if has_stream_gone_back else [it for it in batches if it[3]][-1]
-        cursor, name, *_ = next((it for it in batches if str(it[2]) == printed), fallback)
-        self.follow_guide("cursor set orders CURSOR NAME", CURSOR=cursor, NAME=name)
+    def review(self, *flags):
+        """Repairs an outbox that has stopped. Returns the values of the rows that stay withheld."""
+        environment = os.environ | {"PYRAMID_OUTBOX_URL": f"{self.url(self.db)}?sslmode=disable"}
+        self.until("the stream shows the error", lambda: "failing with" in self.pyramid("stream", "info", "orders"))
+        result = self.run_command("pyramid", "outbox", "review", "orders", "--yes", *flags, env=environment)
+        withheld = [value.decode() for (value,) in self.db.query("SELECT value FROM pyramid_outbox_withheld()")]
+        self.assertEqual(result.returncode, 3 if withheld else 0, result)
         self.wait_sent()
+        return withheld
 
     def set_cursor_from_last_record(self):
         value, *_, name = headers_of(self.records("orders")[-1])["outbox-batch"].split()
         self.pyramid("stream", "cursor", "set", "orders", name, value)
 
     def rename_orders(self, name):
-        update = f"SET stream = '{name}' WHERE stream = 'orders'"
-        self.db.run_script(f"BEGIN; UPDATE pyramid_outbox_batches {update}; UPDATE pyramid_outbox {update}; COMMIT")
+        self.db.query("SELECT pyramid_outbox_rename('orders', %s)", [name])
 
     @contextmanager
     def stopped(self, reason, message="", **options):

@@ -6,8 +6,8 @@ once, in the order of its customer. Without those steps, the user must get the s
 
 import itertools
 import json
+import os
 import re
-import shutil
 import sys
 from collections import Counter
 
@@ -19,17 +19,17 @@ INPUTS = {"shop": None, "billing": "orders", "accounting": "invoices"}
 OUTPUTS = {"shop": "orders", "billing": "invoices", "accounting": None}
 EVENTS = ["failover", "restore", "replay", "copy", "split", "reset", "upgrade", "logical_move"]
 CUSTOMERS = ["ann", "bob", "eve"]
-[DETACH] = code_blocks(CHANGE_GUIDE, "Copy or split a database")
+DETACH = "".join(code_blocks(CHANGE_GUIDE, "Copy or split a database"))
 [FORGET_POSITIONS] = re.findall("`(DELETE FROM pyramid_positions WHERE name LIKE 'shop/%')`", (ROOT / CHANGE_GUIDE).read_text())
 
 # The cells that differ if the user skips the guides, and what the user then sees. The others need no step.
 WITHOUT_STEPS = {
     ("failover", "shop"): "the shop lacks orders, and an alert fires",
     ("restore", "shop"): "the shop lacks orders, and an alert fires",
-    ("failover", "billing"): "accounting has repeats, and an alert fires",
-    ("restore", "billing"): "accounting has repeats, and an alert fires",
-    ("replay", "billing"): "accounting has repeats",
-    ("reset", "billing"): "accounting has repeats",
+    ("failover", "billing"): "an alert fires",
+    ("restore", "billing"): "an alert fires",
+    ("replay", "billing"): "an alert fires",
+    ("reset", "billing"): "an alert fires",
     ("copy", "shop"): "DESTINATION_CHANGED",
     ("copy", "billing"): "DESTINATION_CHANGED",
     ("copy", "accounting"): "HALTED_STREAM_RECREATED",
@@ -55,15 +55,6 @@ class Writer:
         self.process = self.test.start_dev(f"--data-dir={self.data}", f"--listen={self.address}", f"--admin-listen=127.0.0.1:{next(PORTS)}",
                                            "--local-listen=127.0.0.1:0", "--expose", "--archive-interval=10m")
 
-    def recover(self):
-        self.process.kill()
-        self.process.wait()
-        (self.test.directory / self.data / "identity").unlink()
-        for name in ["wal", "checkpoint"]:
-            shutil.rmtree(self.test.directory / self.data / name, ignore_errors=True)
-        self("recover", "--take-over", "--allow-loss", "--segment-bytes=16MiB")
-        self.start()
-
     def __call__(self, *arguments):
         return self.test.pyramid(*arguments, f"--data-dir={self.data}")
 
@@ -87,7 +78,7 @@ class Service:
         self.handler = None
         if INPUTS[self.kind]:
             port = next(PORTS)
-            self.handler = self.test.start(sys.executable, self.test.program, self.kind, env=self.db.environment(PORT=str(port)))
+            self.handler = self.test.start(sys.executable, RECIPES / "chain.py", self.kind, env=self.db.environment(PORT=str(port)))
             self.test.wait_started(self.handler, lambda: is_listening(port, "127.0.0.1"))
             flags.append(f"--subscriptions={self.subscription}=http://127.0.0.1:{port}/")
         url = OUTPUTS[self.kind] and f"{self.db.url}?sslmode=disable"
@@ -112,6 +103,9 @@ class Service:
     def lost(self):
         return self.db.query(from_guide("FROM pyramid_outbox_lost ORDER BY"))
 
+    def withheld_count(self):
+        return self.db.value("SELECT count(*) FROM pyramid_outbox_withheld()")
+
     def copy(self, writer, subscription=None):
         db = PostgreSQL(self.test).create_database()
         db.run_script(self.db.dump())
@@ -121,10 +115,6 @@ class Service:
 class Chain(TestCase):
     def run_cell(self, event, kind, follows_guides):
         self.follows_guides = follows_guides
-        self.program = RECIPES / "chain.py"
-        if not follows_guides:
-            self.program = self.directory / "chain.py"
-            self.program.write_text((RECIPES / "chain.py").read_text().replace("event_id(record)]", "os.urandom(16).hex()]"))
         self.numbers = itertools.count(1)
         self.orders = []
         self.writer = Writer(self, "production")
@@ -133,21 +123,6 @@ class Chain(TestCase):
         self.sell()
         self.settle()
         self.assertEqual(getattr(self, event)(self.services[kind]) or self.outcome(), "exact" if follows_guides else WITHOUT_STEPS.get((event, kind), "exact"))
-
-    def test_ids_survive_a_recovery_of_the_writer(self):
-        self.run_cell("recovery", "billing", follows_guides=True)
-
-    def recovery(self, billing):
-        """The Writer loses orders and invoices that both consumers have applied. Billing is replayed, and accounting moved."""
-        self.writer("drain")
-        self.writer("drain", "--undo")
-        self.sell()
-        self.settle()
-        self.writer.recover()
-        self.replay(billing)
-        self.until("accounting halts", lambda: "DIVERGED" in self.writer("sub", "halted", "accounting"))
-        self.until("accounting is moved", lambda: self.run_command(
-            "pyramid", "sub", "halted", "accounting", "--move", "--reason=ids", "--yes", f"--data-dir={self.writer.data}").returncode == 0)
 
     def new_orders(self):
         return [(customer, next(self.numbers)) for customer in CUSTOMERS * 2]
@@ -166,6 +141,8 @@ class Chain(TestCase):
     def outcome(self):
         self.sell()
         self.settle()
+        if self.follows_guides and self.services["billing"].withheld_count():
+            self.review(self.services["billing"])
         signs = []
         if Counter(self.shop.rows()) != Counter(self.orders):
             signs.append("the shop lacks orders")
@@ -174,9 +151,16 @@ class Chain(TestCase):
                 signs.append(f"{kind} has repeats" if len(rows) > len(self.orders) else f"{kind} is out of order")
         for kind in ["shop", "billing"]:
             service = self.services[kind]
-            self.until("the metrics are current", lambda: service.pusher.metrics(OUTPUTS[kind]).get("lost_transactions") == len(service.lost()))
-            signs += ["an alert fires"] * bool(service.lost())
+            counts = {"lost_transactions": len(service.lost()), "withheld_rows": service.withheld_count()}
+            self.until("the metrics are current", lambda: counts.items() <= service.pusher.metrics(OUTPUTS[kind]).items())
+            signs += ["an alert fires"] * any(counts.values())
         return ", and ".join(signs) or "exact"
+
+    def review(self, service):
+        self.writer("drain")
+        self.writer("drain", "--undo")
+        environment = os.environ | {"PYRAMID_OUTBOX_URL": f"{service.db.url}?sslmode=disable"}
+        self.pyramid("outbox", "review", OUTPUTS[service.kind], "--yes", f"--data-dir={self.writer.data}", env=environment)
 
     def deal_with_lost_transactions(self, service):
         if not self.follows_guides or not OUTPUTS[service.kind]:
@@ -268,9 +252,15 @@ class Chain(TestCase):
             for order in orders:
                 self.shop.db.query("INSERT INTO invoices VALUES (%s, %s)", order)
             return None
-        self.sell()
+        orders = self.sell()
         self.settle(copy)
-        return None if copy.rows() == sorted(self.orders) else "the copy has repeats"
+        if copy.rows() != sorted(self.orders):
+            return "the copy has repeats"
+        if copy.kind == "billing":
+            expected = sorted(self.orders + orders)
+            self.until("both halves have invoiced the new orders, and only those", lambda: sorted(self.services["accounting"].rows()) == expected)
+            return "exact"
+        return None
 
     def upgrade(self, service):
         service.stop()
@@ -294,6 +284,6 @@ class Chain(TestCase):
 for cell in itertools.product(EVENTS, INPUTS):
     name = "test_{}_of_{}".format(*cell)
     setattr(Chain, f"{name}_without_steps", lambda self, cell=cell: self.run_cell(*cell, follows_guides=False))
-    # A cell that is exact without any step, and so without ids that could hide a repeat, needs no second run.
+    # A cell that is exact without any step needs no second run.
     if cell in WITHOUT_STEPS:
         setattr(Chain, name, lambda self, cell=cell: self.run_cell(*cell, follows_guides=True))

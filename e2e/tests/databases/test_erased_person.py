@@ -93,7 +93,7 @@ class Erasure(PooledTest):
         self.assert_stream("", "", "new")
 
         self.db.run_script(older_backup)
-        self.start_pusher().wait_error("CURSOR_UNKNOWN")
+        self.start_pusher().wait_error("REVIEW_NEEDED")
 
     def test_recovery_brings_no_record_back(self):
         self.start_pusher()

@@ -216,7 +216,7 @@ class Streams(PooledTest):
         pusher.wait_logged("rows wait for a stream that this outbox does not send", stream="payments")
         gauges = pusher.metrics("payments")
         self.assertGreaterEqual(gauges.pop("oldest_unsent_age_seconds"), 3600)
-        self.assertEqual(gauges, {"unsent_rows": 1001, "lost_transactions": 0})
+        self.assertEqual(gauges, {"unsent_rows": 1001, "lost_transactions": 0, "withheld_rows": 0})
         self.assertEqual((self.end(), self.end("payments")), (1, 0))
 
         self.start_pusher(streams="payments")
@@ -299,7 +299,7 @@ class Streams(PooledTest):
         pusher.process.terminate()
         pusher.process.wait()
         self.publish("milk")
-        self.assertRaisesRegex(psycopg.IntegrityError, "update pyramid_outbox_batches first",
+        self.assertRaisesRegex(psycopg.IntegrityError, "call pyramid_outbox_rename",
                                self.db.query, "UPDATE pyramid_outbox SET stream = 'payments'")
         self.rename_orders("payments")
         pusher = self.start_pusher(streams="payments")

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import psycopg
 
-from fixtures import PostgreSQLDatabase, StreamingStandby, code_blocks, program, run
+from fixtures import PostgreSQL, PostgreSQLDatabase, StreamingStandby, code_blocks, program, run
 from harness import RECIPES, ROOT
 from outbox import CANNOT_SEND, OUTBOX_TABLES, DatabaseTest, OutboxTest
 
@@ -98,45 +98,43 @@ class Copies(OutboxTest):
         for stream in streams:
             self.wait_for_records(1, stream)
 
-    def test_clone_stops_once_the_original_sends_again(self):
+    def test_clone_sends_nothing_beside_its_original(self):
         original = self.start_pusher()
         self.publish("tea")
         self.wait_sent()
-        self.until("the batch is confirmed", lambda: self.db.value("SELECT has_had_cursor FROM pyramid_outbox_streams"))
         clone = self.copy("clone")
-        pusher = self.start_pusher(db=clone)
-        first_rows = self.publish("first row of the clone", db=clone)
-        self.wait_sent(db=clone)
-        self.until("the batch is confirmed", lambda: clone.value("SELECT inherited_number_max = 0 FROM pyramid_outbox_streams"))
-        allow = original.wait_remedy("SECOND_DATABASE", "allow")
-        self.publish("milk")
-        detach = pusher.wait_remedy("SECOND_DATABASE", "detach")
         self.publish("never sent", db=clone)
-        self.publish("rice")
+        pusher = self.start_pusher(db=clone)
+        detach = pusher.wait_remedy("SECOND_DATABASE", "detach")
+        self.publish("milk")
         self.wait_sent()
-        self.assertEqual(self.lost_marks(), first_rows)
+        self.until("both are shown", lambda: re.search("(?s)sending.*an undetached copy", self.pyramid("stream", "info", "orders")))
+        self.assertEqual((self.lost_marks(), original.events(CANNOT_SEND)), ([], []))
         self.assertRaisesRegex(psycopg.errors.ObjectNotInPrerequisiteState, "may be the original", self.db.query, detach)
 
-        clone.query(detach)
-        self.db.query(allow)
+        self.assertEqual(clone.value(detach), 2)
         self.publish("own row", db=clone)
-        self.wait_sent(db=clone)
-        original.wait_idle()
+        self.wait_for_records(3)
+        self.assertEqual(clone.value("SELECT pyramid_outbox_drop_withheld('copy')"), 2)
         pusher.wait_idle()
-        self.assert_stream("tea", "first row of the clone", "milk", "rice", "own row")
+        self.assert_stream("tea", "milk", "own row")
 
-    def test_restart_before_the_clone_does_not_stop_the_original(self):
+    def test_restart_after_the_clone_does_not_stop_the_original(self):
         self.send("first")
+        clone = PostgreSQL(self).create_database()
+        clone.run_script(self.db.dump())
+        pusher = self.start_pusher(db=clone)
+        lost = self.publish("of the clone", db=clone)
+        self.wait_sent(db=clone)
         self.server.crash()
         self.server.start(self.server.data)
-        clone = self.copy("clone")
-        pusher = self.start_pusher(db=clone)
-        self.publish("of the clone", db=clone)
-        self.wait_sent(db=clone)
-        self.until("the batch is confirmed", lambda: clone.value("SELECT inherited_number_max = 0 FROM pyramid_outbox_streams"))
         self.start_pusher()
         self.publish("tea")
-        self.assertIn("so this database has stopped", pusher.wait_error("SECOND_DATABASE"))
+        self.until("the clone stops", lambda: pusher.metrics().get("error") == "SECOND_DATABASE")
+        self.publish("milk")
+        self.wait_sent()
+        self.assert_stream("first", "of the clone", "tea", "milk")
+        self.assertEqual(self.lost_marks(), lost)
 
     def test_clone_stops_for_all_streams_even_if_it_has_used_one_first(self):
         self.pyramid("stream", "create", "refunds")
@@ -147,7 +145,7 @@ class Copies(OutboxTest):
         self.until("the batch is confirmed", lambda: clone.value("SELECT bool_or(inherited_number_max = 0) FROM pyramid_outbox_streams WHERE stream = 'refunds'"))
         self.start_pusher(streams="orders,refunds")
         self.publish("tea", stream="refunds")
-        self.assertIn("so this database has stopped", pusher.wait_error("SECOND_DATABASE", "refunds"))
+        pusher.wait_error("SECOND_DATABASE", "refunds")
         self.publish("never sent", db=clone)
         pusher.wait_error("SECOND_DATABASE")
         self.assert_stream("first")
@@ -155,19 +153,7 @@ class Copies(OutboxTest):
     def test_cursor_of_another_chain_is_no_second_database(self):
         self.send("tea")
         self.pyramid("stream", "cursor", "set", "orders", self.cursor_name(), "9:00000000-0000-0000-0000-000000000000", "--yes")
-        self.start_pusher().wait_error("CURSOR_UNKNOWN")
-
-    def test_idle_clone_stops_before_its_first_row(self):
-        self.start_pusher()
-        self.publish("first")
-        self.wait_sent()
-        clone = self.copy("clone")
-        pusher = self.start_pusher(db=clone)
-        for count in [1, 2, 3]:
-            self.publish("tea")
-            self.wait_sent()
-            self.until("the clone has seen the batch", lambda: len(self.lost_marks(clone)) == count or pusher.metrics().get("error"))
-        self.assertEqual((pusher.wait_error("SECOND_DATABASE") != "", len(self.lost_marks(clone))), (True, 2))
+        self.start_pusher().wait_error("REVIEW_NEEDED")
 
     def test_new_primary_continues_when_the_old_one_is_shut_down(self):
         standby = StreamingStandby(self.server)

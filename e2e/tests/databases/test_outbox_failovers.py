@@ -256,16 +256,16 @@ class Restores(PooledTest):
 
         self.pyramid("stream", "trim", "orders", "2", "--yes")
         self.db.run_script(backup)
-        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent") as pusher:
+        with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent") as pusher:
             self.pause(pusher)
             self.db.run_script(newer_backup)
             self.resume()
         self.assert_stream("rice", "salt")
 
         self.db.run_script(backup)
-        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
-            self.set_cursor()
-        self.assert_stream("rice", "salt", "tea", "milk")
+        with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent"):
+            self.assertEqual(self.review(), ["tea", "milk"])
+        self.assert_stream("rice", "salt")
 
     def test_erased_row_is_never_sent_again(self):
         self.send("first")
@@ -281,18 +281,18 @@ class Restores(PooledTest):
                 self.assertEqual(self.end(), end)
 
                 self.db.run_script(backup)
-                with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
-                    self.follow_guide("customer-4711', 'UTF8')")
+                with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent"):
                     self.publish("new")
-                    self.set_cursor()
+                    self.assertEqual(self.review(), ["secret"] * batch.count("secret"))
+                    self.follow_guide("customer-4711', 'UTF8')")
                 self.assertEqual(self.values_from(end), ["new"])
 
-    def test_setting_the_cursor_lists_lost_transactions_and_outlasts_another_restore(self):
-        def restore_and_set_cursor(backup):
+    def test_review_lists_lost_transactions_and_outlasts_another_restore(self):
+        def restore_and_review(backup):
             self.db.run_script(backup)
-            with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
+            with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent"):
                 self.follow_guide("customer-4711', 'UTF8')")
-                self.set_cursor()
+                self.review()
 
         def send(value):
             marks = self.publish(value)
@@ -309,13 +309,13 @@ class Restores(PooledTest):
         milk = send("milk")
         newer_backup = self.db.dump()
 
-        restore_and_set_cursor(older_backup)
+        restore_and_review(older_backup)
         self.assertEqual(self.lost_marks(), tea + milk)
         # A recovery of the Writer may still need this row.
         self.assertEqual(self.rows(), ["first"])
         rice = send("rice")
         for backup, lost in [(middle_backup, milk + rice), (newer_backup, rice)]:
-            restore_and_set_cursor(backup)
+            restore_and_review(backup)
             self.assertEqual(self.lost_marks(), lost)
 
         # This backup has the new names, so its search must ignore the batches with the old names.
@@ -325,7 +325,7 @@ class Restores(PooledTest):
         self.send("oil")
         self.assert_stream("first", "tea", "", "milk", "rice", "salt", "oil")
 
-    def test_comparing_twice_deletes_and_lists_nothing_more(self):
+    def test_review_that_could_not_set_the_cursor_can_be_repeated(self):
         self.send("first")
         self.publish("tea")
         self.publish("secret", key="customer-4711")
@@ -335,11 +335,14 @@ class Restores(PooledTest):
         self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
 
         self.db.run_script(backup)
-        with self.stopped("CURSOR_UNKNOWN", "cannot tell which rows were sent"):
+        with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent"):
             self.follow_guide("customer-4711', 'UTF8')")
-            self.follow_guide("COPY sent FROM STDIN")
-            self.set_cursor()
-        self.assertEqual((self.rows(), self.lost_marks()), (["first"], milk))
+            cursor = self.cursor()
+            self.review()
+        self.pyramid("stream", "cursor", "set", "orders", self.cursor_name(), cursor, "--yes")
+        with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent"):
+            self.review()
+        self.assertEqual((self.rows(), self.lost_marks()), (["first", "tea"], milk))
         self.assert_stream("first", "tea", "", "milk")
 
     def test_lost_chunk_stops_it_only_if_the_records_are_needed(self):
@@ -361,7 +364,7 @@ class Restores(PooledTest):
 
         self.db.run_script(old_backup)
         pusher = self.start_pusher()
-        self.until("the pusher stops", lambda: pusher.metrics().get("error") in ["CURSOR_UNKNOWN", "DAMAGED"])
+        self.until("the pusher stops", lambda: pusher.metrics().get("error") in ["REVIEW_NEEDED", "DAMAGED"])
         self.until("the loss is known", is_known_loss)
         pusher.kill()
         self.assertEqual(self.end(), 4)
@@ -370,11 +373,11 @@ class Restores(PooledTest):
         self.assertEqual(self.values_from(1), ["milk", "rice", "salt", "oil"])
 
         self.db.run_script(old_backup)
-        with self.stopped("CURSOR_UNKNOWN"):
+        with self.stopped("REVIEW_NEEDED"):
             moved_chunk.rename(chunk)
         self.assert_stream("tea", "milk", "rice", "salt", "oil")
 
-    def test_cursor_is_set_without_the_records_of_a_lost_chunk(self):
+    def test_review_works_without_the_records_of_a_lost_chunk(self):
         self.publish("tea")
         backup = self.db.dump()
         self.send()
@@ -388,9 +391,9 @@ class Restores(PooledTest):
 
         self.db.run_script(backup)
         pusher = self.start_pusher()
-        self.until("the pusher stops", lambda: pusher.metrics().get("error") in ["CURSOR_UNKNOWN", "DAMAGED"])
-        self.set_cursor(**{"pyramid stream read orders --output json": "pyramid export orders --allow-loss"})
-        self.assertEqual((self.values_from(1), self.lost_marks()), (["milk", "tea"], milk))
+        self.until("the pusher stops", lambda: pusher.metrics().get("error") in ["REVIEW_NEEDED", "DAMAGED"])
+        pusher.wait_error("REVIEW_NEEDED")
+        self.assertEqual((self.review(), self.values_from(1), self.lost_marks()), (["tea"], ["milk"], milk))
 
     def test_it_stops_if_the_stream_lacks_expired_rows(self):
         objects = self.directory / ".pyramid/objects"
@@ -414,7 +417,7 @@ class Restores(PooledTest):
         lagging_copy.rename(objects)
         self.recover_writer()
         with self.stopped("ROWS_EXPIRED", "have expired: the cursor is 1:"):
-            self.set_cursor(has_stream_gone_back=True)
+            self.review()
         self.assert_stream("tea", "rice")
 
     def test_restored_stream_gets_the_later_rows(self):
@@ -433,13 +436,13 @@ class Restores(PooledTest):
         self.wait_sent()
         self.assert_stream("tea", "milk")
 
-    def test_lost_cursor_is_set_from_the_last_record(self):
+    def test_review_sets_a_lost_cursor(self):
         self.send("tea")
         self.ship_first_chunk()
         self.send("milk")
         self.recover_writer("--from-chunks")
         with self.stopped("CURSORS_LOST"):
-            self.set_cursor_from_last_record()
+            self.review()
         self.assert_stream("tea", "milk")
 
     def test_removed_cursor_repeats_nothing(self):
@@ -448,8 +451,8 @@ class Restores(PooledTest):
             self.send(value)
             sent.append(value)
             self.pyramid("stream", "cursor", "rm", "orders", self.cursor_name(), "--yes")
-            with self.stopped("CURSOR_UNKNOWN", "the cursor is missing"):
-                self.set_cursor_from_last_record()
+            with self.stopped("REVIEW_NEEDED", "the cursor is missing"):
+                self.review()
             self.assert_stream(*sent)
 
     def test_removed_cursor_repeats_no_trimmed_record(self):
@@ -460,8 +463,8 @@ class Restores(PooledTest):
         self.pyramid("stream", "trim", "orders", "1", "--yes")
         self.pyramid("stream", "cursor", "rm", "orders", self.cursor_name(), "--yes")
         self.publish("milk")
-        with self.stopped("CURSOR_UNKNOWN", "may have trimmed them"):
-            self.set_cursor()
+        with self.stopped("REVIEW_NEEDED", "may have trimmed them"):
+            self.review()
         self.assert_stream("milk")
 
     def test_recovery_does_not_end_a_pause(self):

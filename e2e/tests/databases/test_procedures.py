@@ -73,7 +73,7 @@ class Migrations(DatabaseTest):
 
     def test_every_change_has_the_where_that_safeupdate_demands(self):
         code = re.sub("--.*", "", self.sql)
-        changes = re.findall(r"\b(?:DELETE FROM |UPDATE (?:@schema@|' \|\|))[^;]*", code)
+        changes = re.findall(r"\b(?:DELETE FROM |UPDATE (?:@@|' \|\|))[^;]*", code)
         self.assertGreater(len(changes), 20)
         self.assertEqual([it for it in changes if "WHERE" not in it], [])
 

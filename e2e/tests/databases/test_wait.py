@@ -1,5 +1,6 @@
 """Checks that `pyramid sub wait` follows rows from an outbox to the application, and names what stops them."""
 
+import itertools
 import json
 import signal
 import sys
@@ -107,18 +108,19 @@ class Wait(WaitTest):
         def publish():
             with self.db.connect() as connection:
                 while not done.wait(0.002):
-                    connection.execute("SELECT pyramid_publish('orders', gen_random_uuid()::text, %s::text)", [ORDER])
+                    connection.execute("SELECT pyramid_publish('orders', gen_random_uuid()::text, %s::text)", [next(orders)])
 
         self.start_shop()
         self.pyramid("sub", "scale", "dev-orders", "--shards=4", "--yes")
+        orders = map('{{"customer":"ann","cents":{}}}'.format, itertools.count())
         done = threading.Event()
         publishing = self.enterContext(ThreadPoolExecutor(1)).submit(publish)
         self.addCleanup(done.set)
         for _ in range(4):
-            self.publish(*[ORDER] * 50)
-            owed = {str(mark) for (mark,) in self.db.query("SELECT mark FROM pyramid_outbox")}
+            self.publish(*itertools.islice(orders, 50))
+            owed = {json.loads(value)["cents"] for (value,) in self.db.query("SELECT value FROM pyramid_outbox")}
             self.assertEqual(self.wait()["result"], "APPLIED")
-            self.assertEqual(owed - {mark for (mark,) in self.consumer.query("SELECT event_id FROM invoices")}, set())
+            self.assertEqual(owed - {cents for (cents,) in self.consumer.query("SELECT cents FROM invoices")}, set())
         self.assertFalse(publishing.done())
 
     def test_emptied_or_recreated_database_leaves_no_stale_outbox(self):

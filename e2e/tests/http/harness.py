@@ -23,6 +23,11 @@ RECIPES = ROOT / "docs/examples/recipes"
 DEADLINE_SECONDS = 120
 
 
+def page_section(page, heading):
+    """Returns the text below a second-level heading of a page, including its subsections."""
+    return (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
 def ticket(cursor, base, positions, timeout_ms=DEADLINE_SECONDS * 1000, revision=1):
     """Returns the ticket of a push, as a pusher that needs this revision of the SQL would."""
     cursors = {position: [name for name in positions if positions[name] == position] for position in positions.values()}

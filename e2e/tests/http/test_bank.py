@@ -1,4 +1,4 @@
-"""Runs the bank of docs/guides/event-sourcing.md on three replicas, and kills its clients and the leader."""
+"""Runs the bank of docs/guides/recipes.md on three replicas, and kills its clients and the leader."""
 
 import json
 import os

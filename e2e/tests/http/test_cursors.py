@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from confluent_kafka import Producer
 
-from harness import RECIPES, ROOT, TestCase
+from harness import RECIPES, ROOT, TestCase, page_section
 
 
 class Scenario(TestCase):
@@ -130,7 +130,7 @@ class Relay(Scenario):
 
     def test_advice_replaces_text_and_binary_members(self):
         advice = {}
-        exec(re.findall("(?s)```python\n(.*?)```", (ROOT / "docs/guides/relay.md").read_text())[-1], advice)
+        exec(re.findall("(?s)```python\n(.*?)```", page_section("docs/guides/recipes.md", "Relay records to another stream"))[-1], advice)
         replace = advice["replace"]
         self.start_dev()
         self.pyramid("stream", "create", "orders", self.output)

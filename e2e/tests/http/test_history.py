@@ -10,11 +10,12 @@ from contextlib import closing
 
 import psycopg
 
-from harness import RECIPES, ROOT, TestCase
+from harness import RECIPES, ROOT, TestCase, page_section
 
 
-def code_blocks(guide):
-    return re.findall(r"(?s)```\w+\n(.*?)```", (ROOT / guide).read_text())
+def code_blocks(guide, heading=None):
+    text = page_section(guide, heading) if heading else (ROOT / guide).read_text()
+    return re.findall(r"(?s)```\w+\n(.*?)```", text)
 
 
 class Guides(TestCase):
@@ -36,7 +37,7 @@ class Guides(TestCase):
         self.start_writer()
 
     def test_index_never_returns_another_record(self):
-        search, table, insert, lookup = code_blocks("docs/guides/find-records-by-key.md")
+        search, table, insert, lookup = code_blocks("docs/guides/recipes.md", "Find the records of one key")
         db = self.enterContext(psycopg.connect(os.environ["DATABASE_URL"], autocommit=True))
         self.reset_database(db)
         db.execute(table)

@@ -67,8 +67,8 @@ class Recipes(TestCase):
     def test_commands_of_the_http_guide(self):
         self.start_dev(PUSH_OVER_HTTP)
         self.start_python(RECIPES / "consumer.py")
-        blocks = re.findall("(?s)```sh\n(.*?)```", (ROOT / "docs/guides/use-http.md").read_text())
-        result = self.run_command("bash", "-eo", "pipefail", "-c", "".join(blocks))
+        blocks = re.findall("(?s)```sh\n(.*?)```", (ROOT / "docs/guides/append-records.md").read_text())
+        result = self.run_command("bash", "-eo", "pipefail", "-c", "".join(it for it in blocks if re.search(r"\bapi\b", it)))
         self.assertEqual(result.returncode, 0, result)
         self.assertEqual(len(self.records("orders")), 10)
 
@@ -77,7 +77,7 @@ class Recipes(TestCase):
         self.pyramid("stream", "create", "orders", "copy")
         self.import_records("orders", [{"key": key, "value": value} for key, value in [("ann", "tea"), ("bob", "jam"), ("ann", "milk")]])
         (self.directory / "orders.jsonl").write_text(self.pyramid("export", "orders"))
-        command = re.search("(?s)jq -cs .*?> some.jsonl", (ROOT / "docs/guides/export-records.md").read_text())[0]
+        command = re.search("(?s)jq -cs .*?> some.jsonl", (ROOT / "docs/guides/manage-streams.md").read_text())[0]
         self.run_command("sh", "-c", command, check=True)
         self.pyramid("stream", "append", "copy", "--import", "--producer=copy", "--file=some.jsonl")
         self.assertEqual([it["value"] for it in self.records("copy")], ["tea", "milk"])
@@ -331,7 +331,7 @@ class Recipes(TestCase):
         self.assertEqual((len(expected), exported()), (len(ORDERS) + len(odd), expected))
         erased = duckdb.execute('SELECT "offset" FROM read_parquet(?) WHERE erased', [f"{self.directory}/lake/orders/*.parquet"])
         self.assertEqual(erased.fetchall(), [(2004,)])
-        query = re.search("(?s)```sql\n(SELECT[^`]*parquet[^`]*)```", (ROOT / "docs/guides/export-records.md").read_text())[1]
+        query = re.search("(?s)```sql\n(SELECT[^`]*parquet[^`]*)```", (ROOT / "docs/guides/recipes.md").read_text())[1]
         totals = duckdb.execute(query.replace("'lake/", f"'{self.directory}/lake/")).fetchall()
         self.assertEqual(sum(cents for _, cents in totals), sum(json.loads(it)["cents"] for it in ORDERS) + 1)
 

@@ -12,10 +12,10 @@ from urllib.parse import unquote
 import psycopg
 
 from clients import JAVA
-from harness import RECIPES, ROOT, TestCase
+from harness import RECIPES, ROOT, TestCase, page_section
 
-GUIDE = ROOT / "docs/guides/copy-tables-with-debezium.md"
-SOURCE, MANIFESTS, DEV, TARGET, _, WORKER, CONNECTOR, CONNECT, UNWRAP = re.findall(r"(?s)```\w+\n(.*?)```", GUIDE.read_text())
+GUIDE = page_section("docs/guides/produce-with-kafka-clients.md", "Copy tables with Debezium")
+SOURCE, MANIFESTS, DEV, TARGET, _, WORKER, CONNECTOR, CONNECT, UNWRAP = re.findall(r"(?s)```\w+\n(.*?)```", GUIDE)
 SERVER = "postgresql://postgres@127.0.0.1"
 STREAM = "shop.public.order-items"
 # PostgreSQL refuses to run as root.

@@ -245,7 +245,7 @@ def outbox(test):
     test.until("the invalid event is explained", lambda: "no valid CloudEvent: it lacks a valid attribute `specversion`" in test.logged())
     for (record, event), sent in zip(rows, read_over_http(test), strict=True):
         own = sent.headers[-3:]
-        test.assertEqual([name for name, _ in own], ["outbox-time-ms", "outbox-mark", "outbox-batch"])
+        test.assertEqual([name for name, _ in own], ["outbox-mark", "outbox-time-ms", "outbox-batch"])
         headers = sorted(record.headers, key=lambda it: (len(it[0].encode()), it[0].encode()))
         yield Stored(record._replace(headers=(*headers, *own)), event)
 

@@ -329,6 +329,18 @@ tests:
       - {alertname: PyramidOutboxLostTransactions, eval_time: 10m}
   - interval: 1m
     input_series:
+      - {series: 'pyramid_pusher_outbox_withheld_rows{namespace="a",pod="p",stream="replayed"}', values: 0 5x4 0x5}
+      - {series: 'pyramid_pusher_outbox_withheld_rows{namespace="a",pod="q",stream="replayed"}', values: 0 5x4 0x5}
+      - {series: 'pyramid_pusher_outbox_withheld_rows{namespace="a",pod="p",stream="good"}', values: 0x11}
+    alert_rule_test:
+      - {alertname: PyramidOutboxRowsWithheld, eval_time: 1m}
+      - alertname: PyramidOutboxRowsWithheld
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, stream: replayed}
+      - {alertname: PyramidOutboxRowsWithheld, eval_time: 10m}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_writer_certificate_not_after_timestamp_seconds{pod="writer"}', values: 648000x90}
       - {series: 'pyramid_operator_certificate_not_after_timestamp_seconds{pod="operator"}', values: 21600x90}
       - {series: 'pyramid_pusher_certificate_not_after_timestamp_seconds{pod="pusher"}', values: 21600x90}

@@ -213,7 +213,8 @@ def alert_queries(prometheus):
     for rule in (rule for group in groups for rule in group["rules"]):
         for selector in re.findall(r"pyramid_\w+(?:{[^}]*})?", rule["query"]):
             # These need a database. The tests of the outbox cover them.
-            if selector in ["pyramid_pusher_outbox_oldest_unsent_age_seconds", "pyramid_pusher_outbox_lost_transactions"]:
+            if selector in ["pyramid_pusher_outbox_oldest_unsent_age_seconds", "pyramid_pusher_outbox_lost_transactions",
+                            "pyramid_pusher_outbox_withheld_rows"]:
                 continue
             # Tenants own parts of the WAL only while it is nearly full. A test of the Writer covers that.
             yield rule["name"], selector.replace('{pool="wal"}', "")

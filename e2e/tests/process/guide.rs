@@ -1,4 +1,4 @@
-//! Runs the commands of the guides for replicas without Kubernetes verbatim, as one script, and
+//! Runs the commands of the guide for replicas without Kubernetes verbatim, as one script, and
 //! makes mistakes with them.
 
 use std::fs::{self, File};
@@ -10,10 +10,7 @@ use pyramid_e2e::process::{TestDir, program};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-const GUIDE: &str = concat!(
-    include_str!("../../../docs/guides/run-without-kubernetes.md"),
-    include_str!("../../../docs/guides/change-replicas-without-kubernetes.md"),
-);
+const GUIDE: &str = include_str!("../../../docs/guides/run-without-kubernetes.md");
 
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
 

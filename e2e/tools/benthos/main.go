@@ -1,4 +1,4 @@
-// Benthos with only the components that docs/guides/deliver-to-a-sink.md uses. Its releases add
+// Benthos with only the components that docs/guides/receive-webhooks.md uses. Its releases add
 // hundreds of connectors to the same core.
 package main
 

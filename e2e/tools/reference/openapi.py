@@ -9,7 +9,7 @@ PARAMETER_GROUPS = {"path": "Path parameters", "query": "Query parameters", "hea
 
 INTRODUCTION = """\
 The pusher serves this API to the application in its Pod, at `{url}`. So does `pyramid dev`.
-For examples, see [Use HTTP](docs/guides/use-http.md). The [HTTP conventions](docs/reference/http-conventions.md) apply to all requests.
+For examples, see [Append over HTTP](docs/guides/append-records.md#append-over-http). The [HTTP conventions](docs/reference/http-conventions.md) apply to all requests.
 To generate a client, use the [OpenAPI file](docs/openapi.yaml)."""
 
 

@@ -304,8 +304,8 @@ spec:
                         If set, the entry names no record. Instead, an application that is halted at
                         this entry's position, because the Stream does not contain it, continues at
                         resumeAt. The command pyramid sub move adds such an entry, and removes it once the
-                        Stream is delivered again. An entry that stays also moves a database backup that is
-                        restored later.
+                        Stream is delivered again. The entry applies once, in the Pods that are running when
+                        it is added or its reason is changed.
                       properties:
                         epoch:
                           description: The current epoch of the stream.

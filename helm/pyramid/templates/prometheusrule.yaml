@@ -285,6 +285,15 @@ spec:
           annotations:
             summary: A stream has records whose transactions the publishing database has lost.
             runbook_url: {{ $runbooks }}#pyramidoutboxlosttransactions
+        - alert: PyramidOutboxRowsWithheld
+          expr: max by (namespace, stream) (pyramid_pusher_outbox_withheld_rows) > 0
+          for: 1m
+          keep_firing_for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: An outbox withholds rows until a person reviews them.
+            runbook_url: {{ $runbooks }}#pyramidoutboxrowswithheld
         - alert: PyramidCertificateExpiring
           # Every certificate is normally renewed before its last quarter.
           expr: >-

@@ -1,11 +1,12 @@
 //! The encoding of a batch as records. The records' headers give the stream a copy of the
 //! database's chain, from which a sender can restore batches that the database has lost.
 //!
-//! Each record ends with three headers. The records of a batch are one append, so they are adjacent.
+//! Each record ends with three headers, which follow the header of its [cause](crate::cause) if it has
+//! one. The records of a batch are one append, so they are adjacent.
 //!
 //! ```text
-//! outbox-time-ms: TIME_OF_PUBLISHING
 //! outbox-mark:    MARK
+//! outbox-time-ms: TIME_OF_PUBLISHING
 //! outbox-batch:   NAME BASE RECORD_COUNT CURSOR
 //! ```
 
@@ -14,16 +15,19 @@ use std::mem::take;
 
 use bytes::Bytes;
 use pyramid_protocol::Records;
+use pyramid_protocol::limits::HEADERS_MAX;
 use pyramid_protocol::pb::v1::{Header, Record};
 
+use crate::cause::{Cause, Span};
 use crate::problem::Problem;
 
 const TIME_HEADER: &str = "outbox-time-ms";
 const MARK_HEADER: &str = "outbox-mark";
 const BATCH_HEADER: &str = "outbox-batch";
+const CAUSE_HEADER: &str = "outbox-cause";
 
 /// The maximum number of rows in a batch.
-const ROWS_MAX: usize = 1000;
+pub(crate) const ROWS_MAX: usize = 1000;
 /// An upper bound for what the encoding and the three headers add to a row.
 const ROW_OVERHEAD_BYTES: usize = 432;
 
@@ -50,6 +54,59 @@ pub(crate) struct Row {
     /// When `pyramid_publish` was called, by the database's clock, in Unix milliseconds.
     pub(crate) time_ms: i64,
     pub(crate) record: Record,
+    /// The text of the column `cause`.
+    pub(crate) cause: Option<String>,
+}
+
+impl Row {
+    /// Returns the row's cause, and adds its header to the record if the record has room for it.
+    pub(crate) fn take_cause(&mut self) -> Result<Option<Cause>, Problem> {
+        let Some(text) = self.cause.take() else {
+            return Ok(None);
+        };
+        let cause = Cause::from_column(&text);
+        let cause = cause.ok_or_else(|| invalid_row(&self.mark, "its column cause is damaged"))?;
+        let headers = &mut self.record.headers;
+        // A handler may have passed on the header of its input.
+        headers.retain(|it| it.name != CAUSE_HEADER);
+        if headers.len() + 3 < HEADERS_MAX {
+            headers.push(Header {
+                name: CAUSE_HEADER.to_owned(),
+                value: cause.span.to_string().into(),
+            });
+        }
+        Ok(Some(cause))
+    }
+}
+
+/// What the outbox's headers of a record say. Any producer can write them, so malformed ones are left out.
+#[derive(Debug)]
+pub(crate) struct OwnHeaders<'a> {
+    pub(crate) mark: Option<&'a str>,
+    pub(crate) time_ms: Option<i64>,
+    pub(crate) cause: Option<Span>,
+    batch: Option<&'a str>,
+}
+
+impl<'a> OwnHeaders<'a> {
+    pub(crate) fn of(record: &'a Record) -> Self {
+        Self {
+            mark: last_header(record, MARK_HEADER).filter(|it| is_uuid(it)),
+            time_ms: last_header(record, TIME_HEADER).and_then(|it| it.parse().ok()),
+            cause: last_header(record, CAUSE_HEADER).and_then(Span::from_header),
+            batch: last_header(record, BATCH_HEADER),
+        }
+    }
+
+    /// Returns the name of the record's batch, if the outbox with this cursor has sent it.
+    pub(crate) fn batch_of(&self, cursor_name: &str) -> Option<&'a str> {
+        Some(parse_description(self.batch?, cursor_name)?.0)
+    }
+}
+
+/// Returns whether the outbox adds a header with this name.
+pub(crate) fn is_own_header(name: &str) -> bool {
+    [MARK_HEADER, TIME_HEADER, BATCH_HEADER, CAUSE_HEADER].contains(&name)
 }
 
 /// A batch that was read back from the stream with all of its records.
@@ -66,6 +123,51 @@ pub(crate) struct SentBatch {
 #[must_use]
 pub fn is_own_record(headers: &[Header]) -> bool {
     headers.iter().any(|it| it.name == BATCH_HEADER)
+}
+
+/// Returns the id that stays the same if the outbox sends this record again, which is its mark.
+///
+/// The released pusher wrote the time before the mark. Consumers already know other ids for its records,
+/// so these get `None`.
+#[must_use]
+pub fn stable_id(headers: &[Header]) -> Option<&str> {
+    let [mark, time, batch] = headers.last_chunk()?;
+    let names = [mark, time, batch].map(|it| it.name.as_str());
+    let id = str::from_utf8(&mark.value).ok().filter(|it| is_uuid(it));
+    id.filter(|_| names == [MARK_HEADER, TIME_HEADER, BATCH_HEADER])
+}
+
+/// Returns the number in a mark, or `None` if the text is not a UUID.
+#[must_use]
+pub fn parse_mark(text: &str) -> Option<u128> {
+    u128::from_str_radix(&text.replace('-', ""), 16)
+        .ok()
+        .filter(|_| is_uuid(text))
+}
+
+pub(crate) fn format_mark(mark: u128) -> String {
+    let mut text = format!("{mark:032x}");
+    for index in [20, 16, 12, 8] {
+        text.insert(index, '-');
+    }
+    text
+}
+
+/// Returns the UUID in a batch's name. From the left, it has 32 bits for the chain, 6 for the generation
+/// of the database, 42 for the start of its server, and 48 random bits.
+fn uuid_of(name: &str) -> u128 {
+    let uuid = name.split_once(':').and_then(|(_, it)| parse_mark(it));
+    uuid.unwrap_or_default()
+}
+
+/// Returns a name for the successor of a batch, which names no server.
+pub(crate) fn name_after(base: &str, random: u64) -> String {
+    let uuid = uuid_of(base) >> 96 << 96 | u128::from(random >> 16);
+    format!(
+        "{}:{}",
+        number(base).unwrap_or_default() + 1,
+        format_mark(uuid)
+    )
 }
 
 /// Returns the position of a batch in its chain, or `None` if `name` is not a valid batch name.
@@ -116,11 +218,12 @@ impl PendingBatch {
             mark,
             time_ms,
             mut record,
+            ..
         } in rows
         {
             record.headers.extend([
-                header(TIME_HEADER, time_ms.to_string().into()),
                 header(MARK_HEADER, mark.clone().into()),
+                header(TIME_HEADER, time_ms.to_string().into()),
                 header(BATCH_HEADER, description.clone()),
             ]);
             let start = bytes.len();
@@ -157,7 +260,8 @@ impl Decoder {
     /// the batch without that mark, the erased record's row would be sent again.
     pub(crate) fn push(&mut self, offset: u64, record: &Record) -> Option<SentBatch> {
         let description = last_header(record, BATCH_HEADER).unwrap_or_default();
-        let Some((name, base, record_count)) = self.parse(description) else {
+        let Some((name, base, record_count)) = parse_description(description, &self.cursor_name)
+        else {
             self.marks.clear();
             return None;
         };
@@ -176,19 +280,22 @@ impl Decoder {
             first_offset: (offset + 1).saturating_sub(record_count as u64),
         })
     }
+}
 
-    /// Splits an `outbox-batch` header into name, base and record count. Any producer can write
-    /// this header, so the checks here keep malformed values away from the database.
-    fn parse<'a>(&self, description: &'a str) -> Option<(&'a str, &'a str, usize)> {
-        let mut words = description.splitn(4, ' ');
-        let name = words.next()?;
-        let base = words.next()?;
-        let record_count: usize = words.next()?.parse().ok()?;
-        let is_valid = words.next()? == self.cursor_name
-            && number(base)?.checked_add(1)? == number(name)?
-            && (1..=ROWS_MAX).contains(&record_count);
-        is_valid.then_some((name, base, record_count))
-    }
+/// Splits an `outbox-batch` header into name, base and record count. Any producer can write
+/// this header, so the checks here keep malformed values away from the database.
+fn parse_description<'a>(
+    description: &'a str,
+    cursor_name: &str,
+) -> Option<(&'a str, &'a str, usize)> {
+    let mut words = description.splitn(4, ' ');
+    let name = words.next()?;
+    let base = words.next()?;
+    let record_count: usize = words.next()?.parse().ok()?;
+    let is_valid = words.next()? == cursor_name
+        && number(base)?.checked_add(1)? == number(name)?
+        && (1..=ROWS_MAX).contains(&record_count);
+    is_valid.then_some((name, base, record_count))
 }
 
 fn last_header<'a>(record: &'a Record, name: &str) -> Option<&'a str> {
@@ -217,7 +324,7 @@ pub(crate) mod tests {
 
     /// Returns the lowest value of the constants with this name in the migration.
     fn sql_constant(name: &str) -> usize {
-        SQL.split(&format!(" {name} CONSTANT integer := "))
+        SQL.split(&format!("\n{name} CONSTANT integer := "))
             .skip(1)
             .map(|rest| rest.split(';').next().unwrap().parse::<usize>().unwrap())
             .min()
@@ -241,6 +348,7 @@ pub(crate) mod tests {
             mark,
             time_ms: i64::MIN,
             record,
+            cause: None,
         }
     }
 
@@ -282,6 +390,27 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn only_the_new_order_of_headers_gives_a_stable_id() {
+        let encoded = pending(1).encode("outbox", vec![row(5, Record::default())]);
+        let mut record = records::Iter::new(encoded.unwrap())
+            .next()
+            .unwrap()
+            .unwrap();
+        assert_eq!(stable_id(&record.headers), Some(uuid(5).as_str()));
+        record.headers.swap(0, 1);
+        assert_eq!(stable_id(&record.headers), None);
+    }
+
+    #[test]
+    fn name_of_a_successor_keeps_only_the_chain() {
+        let name = "7:1a2b3c4d-0d90-0000-0001-0123456789ab";
+        assert_eq!(
+            name_after(name, u64::MAX),
+            "8:1a2b3c4d-0000-0000-0000-ffffffffffff"
+        );
+    }
+
+    #[test]
     fn invalid_row_is_named() {
         let long_key = Record {
             key: vec![0; KEY_BYTES_MAX + 1].into(),
@@ -319,7 +448,7 @@ pub(crate) mod tests {
 
         let first = || records[0].clone();
         let mut bad_mark = records[1].clone();
-        bad_mark.headers[1].value = "'".into();
+        bad_mark.headers[0].value = "'".into();
         let with_gap = PendingBatch {
             base: pending(5).name,
             ..pending(7)

@@ -2,7 +2,7 @@
 //! identities have left behind. This module performs no I/O.
 
 use pyramid_protocol::limits::CURSORS_PER_STREAM_MAX;
-use pyramid_protocol::outbox::{PAUSE_CURSOR, is_outbox_cursor};
+use pyramid_protocol::outbox::{CURSOR_PREFIX, PAUSE_CURSOR, is_outbox_cursor, is_watermark};
 use pyramid_protocol::pb::v1::Cursor;
 
 use crate::batch;
@@ -66,6 +66,20 @@ pub(crate) fn removable(cursors: &[Cursor]) -> Vec<&Cursor> {
     let mut owners = std::collections::BTreeSet::new();
     old.retain(|it| owners.insert(&it.owner));
     old
+}
+
+/// Returns the watermarks that only the database with this cursor has used.
+pub(crate) fn watermarks_of<'a>(
+    cursors: &'a [Cursor],
+    cursor_name: &'a str,
+) -> impl Iterator<Item = &'a Cursor> {
+    let identity = cursor_name.strip_prefix(CURSOR_PREFIX);
+    let watermarks = cursors.iter().filter(|it| is_watermark(&it.name));
+    watermarks.filter(move |it| {
+        it.name
+            .split_once('#')
+            .is_some_and(|(_, it)| Some(it) == identity)
+    })
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ mod group;
 mod quote;
 mod reply;
 mod requests;
+mod review;
 mod schema;
 mod session;
 mod statement;
@@ -29,11 +30,12 @@ use tokio_util::sync::CancellationToken;
 
 use self::errors::unexpected;
 use self::group::{Answers, Group, Queue, Request};
-use self::quote::{array, literal, nullable};
-pub(crate) use self::reply::PolledStream;
+use self::quote::{array, literal, marks, nullable};
+pub(crate) use self::reply::{PolledStream, original_is_sending};
 use self::reply::{Reply, flag, optional, parse_poll, parse_row, read_meter, required};
 pub(crate) use self::requests::Found;
 use self::requests::{Expire, NextBatch, batch_work};
+pub(crate) use self::review::{Description, ReviewSession, Settlement};
 use self::session::{Session, is_lock_timeout};
 use crate::batch::{PendingBatch, Row, SentBatch};
 use crate::budget::{Cost, TimeBudget, Work};
@@ -42,6 +44,8 @@ use crate::duty::Role;
 use crate::flush::Progress;
 use crate::problem::Problem;
 use crate::round::Successor;
+use crate::status::CopyState;
+use crate::watermark::Withholding;
 
 /// For this long after a batch, the senders wait for rows inside the database. Then they follow polls,
 /// which cost the database less, and leave a pooler's connection free.
@@ -84,6 +88,10 @@ pub(crate) struct Chain<'a> {
 pub(crate) struct Poll {
     /// The identity of the database, which only an empty outbox lacks.
     pub(crate) database_id: Option<String>,
+    /// Only a poll with the backlog finds this out.
+    pub(crate) copy: Option<CopyState>,
+    /// The quoted name of the outbox's schema.
+    pub(crate) schema: String,
     pub(crate) streams: Vec<PolledStream>,
 }
 
@@ -174,9 +182,12 @@ impl Database {
         let kind = if with_backlog { "backlog" } else { "poll" };
         self.charge(kind, reply.cost, Work::default());
         let first = reply.first()?;
+        let is_new = flag(first, "is_new_copy")?;
         let streams = reply.rows.iter().map(|it| parse_poll(it, &reply.schema));
         Ok(Poll {
             database_id: optional(first, "database_id")?,
+            copy: optional(first, "copy_id")?.map(|id| CopyState { id, is_new }),
+            schema: reply.schema.clone(),
             streams: streams.collect::<Result<_, _>>()?,
         })
     }
@@ -327,19 +338,7 @@ impl Database {
         cursor: &str,
         batches: &[SentBatch],
     ) -> Result<StoreOutcome, Problem> {
-        // The decoder has checked that no part needs an escape.
-        let object = |it: &SentBatch| {
-            let marks = it.marks.join(",");
-            format!(
-                r#"{{"name":"{}","base":"{}","marks":"{{{marks}}}","first_offset":{}}}"#,
-                it.name, it.base, it.first_offset
-            )
-        };
-        let objects: Vec<_> = batches.iter().map(object).collect();
-        let json = literal(&format!("[{}]", objects.join(",")));
-        let chain = chain.arguments();
-        let cursor = literal(cursor);
-        let arguments = format!("{chain}, {cursor}, {json}::pg_catalog.jsonb");
+        let arguments = store_arguments(chain, cursor, batches);
         let reply = self.call("store_batches", &arguments).await?;
         let work = Work {
             batches: batches.len(),
@@ -358,6 +357,37 @@ impl Database {
         let arguments = format!("{}, {}", literal(stream), literal(batch));
         let reply = self.call("discard", &arguments).await?;
         self.charge("discard", reply.cost, Work::default());
+        Ok(())
+    }
+
+    /// Allows a new copy to send.
+    pub(crate) async fn adopt(&self, stream: &str, copy_id: u32) -> Result<(), Problem> {
+        let reply = self
+            .call("adopt", &format!("{}, {copy_id}", literal(stream)))
+            .await?;
+        self.charge("adopt", reply.cost, Work::default());
+        Ok(())
+    }
+
+    /// Takes rows out of a batch that the stream lacks.
+    pub(crate) async fn withhold(
+        &self,
+        stream: &str,
+        batch: &PendingBatch,
+        rows: &[Row],
+        withholding: &Withholding,
+    ) -> Result<(), Problem> {
+        let mark = |index: usize| rows.get(index).map(|it| it.mark.as_str());
+        let arguments = format!(
+            "{}, {}, {}, {}::pg_catalog.uuid, {}",
+            literal(stream),
+            literal(&batch.name),
+            marks(withholding.repeats.iter().copied().filter_map(mark)),
+            nullable(withholding.first_left.and_then(mark)),
+            withholding.is_unsure
+        );
+        let reply = self.call("withhold", &arguments).await?;
+        self.charge("withhold", reply.cost, batch_work(batch));
         Ok(())
     }
 
@@ -472,6 +502,22 @@ impl Database {
     fn charge(&self, kind: &'static str, cost: Cost, work: Work) {
         self.budget.lock().charge(kind, cost, work, Instant::now());
     }
+}
+
+fn store_arguments(chain: Chain<'_>, cursor: &str, batches: &[SentBatch]) -> String {
+    // The decoder has checked that no part needs an escape.
+    let object = |it: &SentBatch| {
+        let marks = it.marks.join(",");
+        format!(
+            r#"{{"name":"{}","base":"{}","marks":"{{{marks}}}","first_offset":{}}}"#,
+            it.name, it.base, it.first_offset
+        )
+    };
+    let objects: Vec<_> = batches.iter().map(object).collect();
+    let json = literal(&format!("[{}]", objects.join(",")));
+    let chain = chain.arguments();
+    let cursor = literal(cursor);
+    format!("{chain}, {cursor}, {json}::pg_catalog.jsonb")
 }
 
 /// Returns the query for the rows of `source`, each with the column that [`read_meter`] reads.

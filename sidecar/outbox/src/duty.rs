@@ -44,6 +44,8 @@ pub(crate) struct TableState {
     pub(crate) needs_bound: bool,
     /// Whether a batch is not known to be archived, or has passed its retention.
     pub(crate) needs_expiry: bool,
+    /// Whether a withheld row keeps all later rows from being sent.
+    pub(crate) is_stopped: bool,
 }
 
 /// Returns whether the database may have rows that a stream with this cursor lacks, or the stream

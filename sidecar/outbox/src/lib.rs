@@ -10,11 +10,15 @@
 //! `sender` carries the decisions out for one stream. `poller` passes the state of the database to
 //! all senders, `reporter` sends the outbox's status to the Writer, and `flusher` confirms on request
 //! that rows are sent. `database` calls the functions that the crate `pyramid-sql` installs.
+//!
+//! A row that a handler publishes has a `cause`. From the `watermark` of its input, the sender sees
+//! whether the handler has published the row before, and then withholds it for a [`review`].
 
 #![warn(missing_docs)]
 
 mod batch;
 mod budget;
+mod cause;
 pub mod connection;
 mod cursors;
 mod database;
@@ -24,12 +28,16 @@ mod flush;
 mod flusher;
 mod poller;
 mod problem;
+mod records;
 mod reporter;
+pub mod review;
 mod round;
 mod sender;
 mod shared;
 mod status;
 mod stop;
+mod watermark;
+mod withheld;
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -43,7 +51,8 @@ use pyramid_runtime::Budget;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use crate::batch::is_own_record;
+pub use crate::batch::{is_own_record, stable_id};
+pub use crate::cause::Lineage;
 use crate::connection::{Connection, Source};
 use crate::database::Database;
 use crate::poller::Poller;
@@ -53,6 +62,7 @@ use crate::sender::Sender;
 use crate::shared::Shared;
 pub use crate::shared::{Host, Route};
 pub use crate::status::{Backlog, Status, StreamStatus};
+pub use crate::watermark::{Watermark, Watermarks};
 
 /// The maximum number of streams that one pusher sends.
 pub const STREAMS_MAX: usize = 256;

@@ -17,7 +17,7 @@ use crate::database::{Database, Poll, PolledStream};
 use crate::duty::{Role, TableState};
 use crate::problem::{Problem, ProblemLog};
 use crate::shared::Shared;
-use crate::status::{DatabaseBacklog, NamedSender, Status, StreamBacklog};
+use crate::status::{Backlog, CopyState, DatabaseBacklog, NamedSender, Status, StreamBacklog};
 
 /// The interval of a sender's polls in a quiet outbox.
 const IDLE_INTERVAL: Duration = Duration::from_millis(125);
@@ -66,6 +66,8 @@ pub(crate) enum LastPoll {
 #[derive(Clone, Debug)]
 pub(crate) struct StreamPoll {
     pub(crate) database_id: String,
+    pub(crate) copy: CopyState,
+    pub(crate) schema: String,
     pub(crate) state: TableState,
     /// The start of the poll.
     pub(crate) at: Instant,
@@ -150,6 +152,8 @@ struct Stream {
     state: Arc<Mutex<SenderState>>,
     role: Role,
     needs_expiry: bool,
+    is_stopped: bool,
+    copy: CopyState,
     polled_at: Instant,
 }
 
@@ -175,7 +179,9 @@ impl Stream {
         // Only a poll with the backlog looks at the old rows.
         if polled.backlog.is_some() {
             self.needs_expiry = polled.table.needs_expiry;
+            self.is_stopped = polled.table.is_stopped;
         }
+        self.copy = poll.copy.unwrap_or(self.copy);
         // Claim a stream that has no sender, unless the outbox has no identity. Such an outbox may
         // ignore the claim, and the poller would then repeat the claim without a pause.
         if polled.sender.is_none() && poll.database_id.is_some() {
@@ -187,7 +193,10 @@ impl Stream {
         };
         self.table.send_replace(LastPoll::Polled(StreamPoll {
             database_id,
+            copy: self.copy,
+            schema: poll.schema.clone(),
             state: TableState {
+                is_stopped: self.is_stopped,
                 role: self.role,
                 needs_expiry: self.needs_expiry,
                 ..polled.table.clone()
@@ -291,6 +300,8 @@ impl<'a> Poller<'a> {
                 state,
                 role: Role::Standby,
                 needs_expiry: false,
+                is_stopped: false,
+                copy: CopyState::default(),
                 polled_at: Instant::now(),
             };
             (stream, link)
@@ -630,6 +641,7 @@ impl<'a> Poller<'a> {
         self.status.set_poll_result(Ok(DatabaseBacklog {
             at,
             database_id: poll.database_id,
+            copy: poll.copy.unwrap_or_default(),
             streams,
             other_outboxes,
             uncounted_place,
@@ -672,9 +684,9 @@ impl<'a> Poller<'a> {
 
 /// Returns the backlog of a stream. Without the stream's cursor, the poll counts every batch that
 /// is not known to be archived, although the batch may have been sent. The backlog then counts as
-/// unknown, unless rows are certainly waiting or lost.
+/// unknown, unless rows are certainly waiting, lost or withheld.
 fn stream_backlog(polled: &PolledStream, sender: NamedSender, has_cursor: bool) -> StreamBacklog {
-    let has_losses = polled.backlog.is_some_and(|it| it.lost_transactions > 0);
+    let has_losses = polled.backlog.is_some_and(Backlog::needs_attention);
     let is_known = has_cursor || polled.table.has_waiting_rows || has_losses;
     let backlog = polled.backlog.filter(|_| is_known);
     StreamBacklog { backlog, sender }

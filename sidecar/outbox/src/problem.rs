@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use pyramid_protocol::outbox::{DATABASE, is_transient};
+use pyramid_protocol::outbox::{DATABASE, REVIEW_NEEDED, is_transient};
 use pyramid_protocol::pb::v1::{OutboxCause, Reason, Refusal};
 use pyramid_telemetry::{commands, log_commands};
 use tokio::time::Instant;
@@ -44,6 +44,11 @@ impl Problem {
         }
     }
 
+    pub(crate) fn changed_during_review() -> Self {
+        let message = "the outbox or the stream has changed during the review; repeat the command";
+        Self::new(REVIEW_NEEDED, message)
+    }
+
     pub(crate) fn with_commands(mut self, commands: impl IntoIterator<Item = String>) -> Self {
         self.commands.extend(commands);
         self
@@ -79,6 +84,14 @@ impl From<Refusal> for Problem {
         let texts = commands::in_backticks(&refusal.message).map(str::to_owned);
         let places = commands::find(&refusal.message).into_iter();
         problem.extract_commands(places.zip(texts).collect())
+    }
+}
+
+impl From<std::io::Error> for Problem {
+    fn from(error: std::io::Error) -> Self {
+        let message =
+            format!("sort in a temporary file: {error}; set TMPDIR to a directory with room");
+        Self::new(REVIEW_NEEDED, message)
     }
 }
 

@@ -98,6 +98,8 @@ impl<'a> Reporter<'a> {
         let Ok(route) = self.shared.host.route(&report.stream) else {
             return;
         };
+        let stream = report.stream.clone();
+        let new_copy = report.is_new_copy.then_some(report.copy_id);
         let host = host_of(self.config);
         let source = &self.config.source;
         let call = route.client.report_outbox(pb::ReportOutboxRequest {
@@ -116,8 +118,14 @@ impl<'a> Reporter<'a> {
         });
         // Give up when the next report is due. The Writer would take a delayed report for a current
         // one.
-        if let Ok(Err(error)) = timeout(REPORT_INTERVAL, call).await {
-            tracing::debug!(stream = route.stream, %error, "cannot report on the outbox");
+        match timeout(REPORT_INTERVAL, call).await {
+            Ok(Ok(response)) => {
+                if let Some((copy_id, has_original)) = new_copy.zip(response.has_original) {
+                    (self.shared.status).set_has_original(&stream, copy_id, has_original);
+                }
+            }
+            Ok(Err(error)) => tracing::debug!(stream, %error, "cannot report on the outbox"),
+            Err(_) => {}
         }
     }
 
@@ -145,6 +153,7 @@ fn without_numbers(mut report: pb::ReportOutboxRequest) -> pb::ReportOutboxReque
             unsent_rows: backlog.is_late().into(),
             oldest_age_ms: 0,
             lost_transactions: backlog.lost_transactions,
+            withheld_rows: backlog.withheld_rows,
         };
     }
     report

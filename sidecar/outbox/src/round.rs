@@ -18,11 +18,10 @@ mod tests;
 use std::mem::take;
 use std::ops::Range;
 
+use pyramid_protocol::outbox::{REVIEW_NEEDED, ROWS_EXPIRED};
+
 use crate::batch::{self, PendingBatch, SentBatch};
 use crate::problem::Problem;
-
-/// The reason that a round reports if it cannot find out which rows were sent.
-pub(crate) const CURSOR_UNKNOWN: &str = "CURSOR_UNKNOWN";
 
 /// A group of lost batches is stored when it reaches either limit. One call then takes about 0.1 s.
 const GROUP_BATCHES_MAX: usize = 500;
@@ -38,8 +37,8 @@ pub(crate) enum Action {
     ReadCursor,
     /// Ask the database what follows this value of the cursor, and report [`Event::Successor`].
     FindSuccessor(String),
-    /// Append the batch if the cursor has this value, and report [`Event::Appended`] or
-    /// [`Event::Overtaken`].
+    /// Append the batch if the cursor has this value, and report [`Event::Appended`],
+    /// [`Event::Withheld`] or [`Event::Overtaken`].
     Append(String, PendingBatch),
     /// Move the cursor from the first value to the second, and report as for [`Action::Append`].
     MoveCursor(String, String),
@@ -68,6 +67,8 @@ pub(crate) enum Event {
     Successor(Successor),
     /// The cursor has moved as requested.
     Appended,
+    /// Rows have left the batch instead, so the batch has another name or is gone.
+    Withheld,
     /// Another sender has moved the cursor, or the database has replaced the batch.
     Overtaken,
     Discarded,
@@ -96,8 +97,10 @@ pub(crate) enum Successor {
         oldest: u64,
         last: u64,
     },
-    /// The database has got another identity since the last poll.
+    /// The database has got another identity since the last poll, or has turned out to be a new copy.
     OtherIdentity,
+    /// A withheld row must be reviewed first.
+    Stopped,
     /// Rows of the next batch were deleted or have grown, so the batch must be discarded.
     Changed {
         name: String,
@@ -192,9 +195,10 @@ impl Round {
                 Action::MoveCursor(self.cursor.clone(), format!("{base}{DISCARDS}{name}"))
             }
             Event::Discarded => {
-                let base = self.cursor.split(DISCARDS).next().unwrap_or_default();
-                Action::MoveCursor(self.cursor.clone(), base.to_owned())
+                Action::MoveCursor(self.cursor.clone(), base_of(&self.cursor).to_owned())
             }
+            Event::Withheld => Action::Finish(Ok(Outcome::Sent { has_more: true })),
+            Event::Successor(Successor::Stopped) => Action::Finish(Err(stopped())),
             Event::Successor(Successor::CursorVanished { first }) => {
                 if self.search == Search::Exhausted {
                     Action::Finish(Err(cursor_removed()))
@@ -329,38 +333,38 @@ impl TailSearch {
     }
 }
 
-/// Ends each remedy that sets a missing cursor.
-const MISSING_CURSOR_GRANT: &str = "; if the stream is in another namespace, one of its managers \
-     or an appender of that namespace must set the cursor";
+/// Returns the last batch that a stream with this cursor has.
+pub(crate) fn base_of(cursor: &str) -> &str {
+    cursor.split(DISCARDS).next().unwrap_or_default()
+}
+
+// In these problems, command 1 is the review, which the sender adds.
+
+pub(crate) fn stopped() -> Problem {
+    let message = "a handler has published rows that may repeat records of the stream, so they and all \
+         later rows wait; to compare them with the stream, run command 1";
+    Problem::new(REVIEW_NEEDED, message)
+}
 
 fn cursor_removed() -> Problem {
-    let message = format!(
-        "cannot tell which rows were sent: the cursor is missing, but the stream has records of \
-         this outbox, or may have trimmed them; find the last record whose header outbox-batch ends \
-         with the database_id of pyramid_outbox_settings, and set the cursor in the header's last \
-         word to its first word; without such a record, set the cursor as the guide \
-         describes{MISSING_CURSOR_GRANT}"
-    );
-    Problem::new(CURSOR_UNKNOWN, message)
+    let message = "cannot tell which rows were sent: the cursor is missing, but the stream has records \
+         of this outbox, or may have trimmed them; to find the outbox's place again, run command 1";
+    Problem::new(REVIEW_NEEDED, message)
 }
 
 fn cursor_unknown(cursor: &str) -> Problem {
     let message = format!(
         "cannot tell which rows were sent: the records up to batch {cursor} are gone or erased; \
-         restore a newer backup, or delete the rows of erased persons and then set the stream's \
-         cursor"
+         restore a newer backup, or run command 1, which withholds the doubtful rows"
     );
-    Problem::new(CURSOR_UNKNOWN, message)
+    Problem::new(REVIEW_NEEDED, message)
 }
 
 fn rows_expired(cursor: &str, oldest: u64) -> Problem {
-    let (cursor, grant) = match cursor {
-        "" => ("missing", MISSING_CURSOR_GRANT),
-        _ => (cursor, ""),
-    };
+    let cursor = if cursor.is_empty() { "missing" } else { cursor };
     let message = format!(
         "the rows after the cursor have expired: the cursor is {cursor}, and the oldest batch is \
-         {oldest}; restore the stream, or set its cursor{grant}"
+         {oldest}; restore the stream, or run command 1 to continue with the rows that are left"
     );
-    Problem::new("ROWS_EXPIRED", message)
+    Problem::new(ROWS_EXPIRED, message)
 }

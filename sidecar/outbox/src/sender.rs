@@ -1,39 +1,38 @@
 //! [`Sender`]: runs the rounds of one stream, and deletes the stream's expired rows. Each pass of
 //! the sender's loop is a *turn*, which runs at most one round.
 
+mod append;
 mod scan;
 mod target;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use pyramid_protocol::StreamName;
-use pyramid_protocol::limits::RECORD_BYTES_MAX;
-use pyramid_protocol::outbox::cursor_name;
-use pyramid_protocol::pb::v1::{Reason, Refusal};
+use pyramid_protocol::outbox::{REVIEW_NEEDED, ROWS_EXPIRED, cursor_name};
+use pyramid_protocol::pb::v1::Reason;
 use pyramid_runtime::Backoff;
+use pyramid_telemetry::commands::Command;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::batch::{self, PendingBatch, Row, SentBatch, invalid_row, is_same_chain};
-use crate::database::Chain;
+use crate::batch::{self, SentBatch, is_same_chain};
+use crate::database::{Chain, original_is_sending};
 use crate::duty::{Role, Scheduler, has_work};
 use crate::expiry::ArchiveTracker;
 use crate::poller::{Activity, LastPoll, PollerLink, StreamPoll};
 use crate::problem::{Problem, ProblemLog};
-use crate::round::{Action, CURSOR_UNKNOWN, Event, Outcome, Round};
+use crate::round::{self, Action, Event, Outcome, Round};
 use crate::sender::scan::Scan;
-use crate::sender::target::{Position, Target, get_stream};
+pub(crate) use crate::sender::target::{History, POSITION_TTL, get_stream};
+use crate::sender::target::{Position, Target};
 use crate::shared::{Route, Shared};
 
 /// The longest time between two turns, so that a pause is seen even while polls are rare.
 const TURN_INTERVAL_MAX: Duration = Duration::from_millis(2200);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-/// A small batch counts as this large, which limits the number of open append sessions.
-const IN_FLIGHT_BYTES_MIN: usize = 128 << 10;
-/// A sender that must wait for its turn to append drops the rows of a batch above this size, and
-/// fetches them again.
-const IDLE_ROWS_BYTES_MAX: usize = 4 << 10;
 /// If a search of the stream has failed, the next search waits this many times its duration.
 const SEARCH_DELAY_FACTOR: u32 = 10;
 const SEARCH_DELAY_MIN: Duration = Duration::from_secs(5);
@@ -56,7 +55,8 @@ const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TurnOutcome {
     Paused,
-    /// The last poll has failed, which the poller reports.
+    /// The last poll has failed, which the poller reports. Or the database is a copy, and the Writer has
+    /// not said yet whether its original is sending.
     NoDatabase,
     /// The stream has all rows.
     Idle,
@@ -81,6 +81,7 @@ pub(crate) struct Sender<'a> {
     poller: PollerLink,
     target: Target,
     scheduler: Scheduler,
+    has_original: watch::Receiver<Option<(u32, bool)>>,
     /// Whether the Writer has confirmed the permissions since the last refusal.
     is_permitted: bool,
     /// The value of the cursor after the previous turn.
@@ -89,6 +90,7 @@ pub(crate) struct Sender<'a> {
     archive: ArchiveTracker,
     logged_state: LoggedState,
     errors: ProblemLog,
+    repeats: ProblemLog,
     expiry_errors: ProblemLog,
     /// The database's last refusal to delete old rows, and since when it has been refusing.
     expiry_failure: Option<(Problem, Instant)>,
@@ -108,6 +110,7 @@ impl<'a> Sender<'a> {
         shared.status.add_sender(stream.as_str());
         Self {
             shared,
+            has_original: shared.status.has_original(stream.as_str()),
             stream,
             poller,
             target: Target::default(),
@@ -118,6 +121,7 @@ impl<'a> Sender<'a> {
             archive: ArchiveTracker::default(),
             logged_state: LoggedState::Nothing,
             errors: ProblemLog::default(),
+            repeats: ProblemLog::default(),
             expiry_errors: ProblemLog::default(),
             expiry_failure: None,
         }
@@ -135,7 +139,10 @@ impl<'a> Sender<'a> {
             let route = shared.host.route(self.stream.as_str());
             let has_route = route.is_ok();
             let result = match route {
-                Ok(route) => self.turn(route, is_stopping).boxed().await,
+                Ok(route) => {
+                    let result = self.turn(&route, is_stopping).boxed().await;
+                    result.map_err(|it| offer_review(it, &route))
+                }
                 Err(refusal) => Err(refusal.into()),
             };
             self.report(&result, has_route);
@@ -173,6 +180,7 @@ impl<'a> Sender<'a> {
                 biased;
                 () = shared.stop.cancelled(), if !is_stopping => {}
                 Ok(()) = self.poller.table.changed(), if ends_at_poll => {}
+                Ok(()) = self.has_original.changed() => {}
                 () = hurried.notified(), if may_hurry => sleep(budget_delay).await,
                 () = sleep(delay) => {}
             }
@@ -188,13 +196,13 @@ impl<'a> Sender<'a> {
     }
 
     /// Runs a round if there may be work, and deletes old rows if that is due.
-    async fn turn(&mut self, route: Route, is_stopping: bool) -> Result<TurnOutcome, Problem> {
+    async fn turn(&mut self, route: &Route, is_stopping: bool) -> Result<TurnOutcome, Problem> {
         let table = self.poller.table.borrow_and_update().clone();
         if let LastPoll::Polled(polled) = &table {
             self.target
                 .set_cursor_name(cursor_name(&polled.database_id));
         }
-        let Position::At(cursor) = self.target.recent_position(&route).await? else {
+        let Position::At(cursor) = self.target.recent_position(route).await? else {
             return Ok(TurnOutcome::Paused);
         };
         if matches!(table, LastPoll::Unknown) {
@@ -203,13 +211,17 @@ impl<'a> Sender<'a> {
         // Check the permissions early. A missing permission would otherwise show up only with the
         // first row, or during a failover.
         if !self.is_permitted {
-            self.target.check_permission(&route).await?;
-            scan::check_permission(&route, self.shared.host.read_budget()).await?;
+            self.target.check_permission(route).await?;
+            scan::check_permission(route, self.shared.host.read_budget()).await?;
             self.is_permitted = true;
         }
         let LastPoll::Polled(polled) = table else {
             return Ok(TurnOutcome::Idle);
         };
+
+        if !self.may_send(&polled).await? {
+            return Ok(TurnOutcome::NoDatabase);
+        }
 
         let has_work = has_work(&cursor, &polled.state);
         let mut result = Ok(if has_work {
@@ -223,7 +235,7 @@ impl<'a> Sender<'a> {
             || (is_stopping && has_work);
         let wait = self.round_wait().filter(|_| !is_due && !is_stopping);
         if is_due || wait.is_some() {
-            match self.round(&route, &polled, wait).await {
+            match self.round(route, &polled, wait).await {
                 // No row has come.
                 Ok(TurnOutcome::Idle) => {}
                 Ok(TurnOutcome::Round(outcome)) => {
@@ -237,6 +249,9 @@ impl<'a> Sender<'a> {
                 }
             }
         }
+        if polled.state.is_stopped && matches!(result, Ok(TurnOutcome::Idle)) {
+            result = Err(round::stopped());
+        }
         if !polled.state.needs_expiry {
             self.expiry_failure = None;
         }
@@ -246,13 +261,34 @@ impl<'a> Sender<'a> {
             .needs_expiry(&cursor, &polled.state, Instant::now())
             && !is_stopping
         {
-            let has_more = self.expire(&route).await;
+            let has_more = self.expire(route).await;
             self.scheduler.expiry_ended(has_more, Instant::now());
             if has_more && matches!(result, Ok(TurnOutcome::Idle | TurnOutcome::Waited)) {
                 return Ok(TurnOutcome::Expiring);
             }
         }
         result
+    }
+
+    /// Returns whether the database may send. A copy has the identity of its original, so it starts to
+    /// send only if no pusher of the original is left, as after a move or a restore.
+    async fn may_send(&mut self, polled: &StreamPoll) -> Result<bool, Problem> {
+        let stream = self.stream.as_str();
+        let copy = polled.copy;
+        let answer = (*self.has_original.borrow_and_update()).filter(|(id, _)| *id == copy.id);
+        match answer {
+            _ if !copy.is_new => Ok(true),
+            Some((_, true)) => Err(original_is_sending(&polled.schema)),
+            Some((_, false)) => {
+                self.shared.database.adopt(stream, copy.id).await?;
+                self.poller.hurry();
+                Ok(true)
+            }
+            None => {
+                self.shared.status.request_report(stream);
+                Ok(false)
+            }
+        }
     }
 
     /// Runs a round. With `wait`, the round first waits for rows, and is idle if none come.
@@ -304,10 +340,13 @@ impl<'a> Sender<'a> {
                     Event::Successor(found.successor)
                 }
                 Action::Append(cursor, batch) => {
-                    self.append(route, cursor, batch, rows.take()).await?
+                    self.append(route, polled, cursor, batch, rows.take())
+                        .await?
                 }
                 Action::MoveCursor(base, next) => {
-                    let moved = self.target.move_cursor(route, base, next, Bytes::new());
+                    let moved =
+                        self.target
+                            .move_cursor(route, base, next, Bytes::new(), BTreeMap::new());
                     moved.await?
                 }
                 Action::Discard(name) => {
@@ -383,7 +422,7 @@ impl<'a> Sender<'a> {
             (Ok(Outcome::Idle | Outcome::Sent { .. }), Some(search)) => {
                 log_end_of_search(self.stream.as_str(), search.lost_count);
             }
-            (Err(problem), Some(_)) if problem.reason == CURSOR_UNKNOWN => {
+            (Err(problem), Some(_)) if problem.reason == REVIEW_NEEDED => {
                 let delay = started_at.elapsed() * SEARCH_DELAY_FACTOR;
                 self.search_due_at =
                     Instant::now() + delay.clamp(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX);
@@ -435,48 +474,6 @@ impl<'a> Sender<'a> {
         }
         let known_count = stored.known_count;
         Ok(Event::Stored { known_count })
-    }
-
-    async fn append(
-        &mut self,
-        route: &Route,
-        cursor: String,
-        batch: PendingBatch,
-        mut rows: Option<Vec<Row>>,
-    ) -> Result<Event, Problem> {
-        let shared = self.shared;
-        if batch.row_count == 1 && batch.bytes > RECORD_BYTES_MAX {
-            let bytes = batch.bytes;
-            let cause = format!("it has {bytes} bytes, but the limit is {RECORD_BYTES_MAX}");
-            return Err(invalid_row(&batch.first_mark, cause));
-        }
-        // A row has grown since the batch was formed. The next round forms a new batch.
-        if batch.bytes > RECORD_BYTES_MAX {
-            return Ok(Event::Overtaken);
-        }
-        let in_flight_bytes = batch.encoded_len_max().max(IN_FLIGHT_BYTES_MIN);
-        if shared.in_flight.free() < in_flight_bytes
-            && batch.encoded_len_max() > IDLE_ROWS_BYTES_MAX
-        {
-            rows = None;
-        }
-        let _in_flight = shared.in_flight.reserve(in_flight_bytes).await;
-        let memory = shared.host.admit_append(batch.encoded_len_max()).await;
-        let _memory = memory.ok_or_else(|| {
-            let message = "the pusher is short of memory; raise its limit if this persists";
-            Refusal::new(Reason::ResourceExhausted, message)
-        })?;
-        let rows = match rows {
-            Some(rows) => rows,
-            None => shared.database.rows(self.stream.as_str(), &batch).await?,
-        };
-        if rows.is_empty() || rows.len() != batch.row_count {
-            return Ok(Event::Overtaken);
-        }
-        let records = batch.encode(self.target.cursor_name(), rows)?;
-        self.target
-            .move_cursor(route, cursor, batch.name, records)
-            .await
     }
 
     /// Looks for records of the chain that starts with `first`, unless the cursor exists by now.
@@ -616,6 +613,16 @@ impl<'a> Sender<'a> {
         }
         self.logged_state = state;
     }
+}
+
+fn review_command(route: &Route) -> String {
+    Command::new("outbox review", &route.stream).line()
+}
+
+/// Adds the command to a problem that a review solves.
+fn offer_review(problem: Problem, route: &Route) -> Problem {
+    let has_remedy = [REVIEW_NEEDED, ROWS_EXPIRED].contains(&problem.reason);
+    problem.with_commands(has_remedy.then(|| review_command(route)))
 }
 
 /// Returns whether a normal start can have this problem, so that the problem needs no warning yet.

@@ -17,6 +17,15 @@ use crate::problem::Problem;
 /// pusher is throttled, or if the database is slow to respond.
 const GOOD_NEWS_TTL: Duration = Duration::from_secs(5);
 
+/// Tells a copy of a database from others with its identity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CopyState {
+    /// This is 0 if the tables were never copied.
+    pub(crate) id: u32,
+    /// Whether the copy has not been allowed to send yet.
+    pub(crate) is_new: bool,
+}
+
 /// The current state of an outbox. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct Status(Arc<Mutex<StatusInner>>);
@@ -30,6 +39,8 @@ struct StatusInner {
     poll_error: Option<(Problem, Instant)>,
     /// The last known identity of the database, which stays during an outage.
     database_id: watch::Sender<String>,
+    /// What the last successful poll has found about a copy.
+    copy: CopyState,
     /// The cursors of the [streams without a sender](Status::streams_without_sender), as far as
     /// they are known.
     other_cursors: BTreeMap<String, String>,
@@ -67,6 +78,8 @@ struct SenderStatus {
     /// The result of the last flush, and the identity of its database.
     flush: Option<(pb::FlushResult, String)>,
     report_request: Arc<Notify>,
+    /// The last copy for which the Writer has said whether the original's pusher is reporting.
+    has_original: watch::Sender<Option<(u32, bool)>>,
 }
 
 /// What a poll has counted in the whole database.
@@ -75,6 +88,7 @@ pub(crate) struct DatabaseBacklog {
     /// The start of the poll.
     pub(crate) at: Instant,
     pub(crate) database_id: Option<String>,
+    pub(crate) copy: CopyState,
     /// The streams of this pusher, and the other streams that have unsent or lost rows.
     pub(crate) streams: BTreeMap<String, StreamBacklog>,
     /// The streams of the outboxes in other schemas, as `SCHEMA.STREAM`.
@@ -132,14 +146,22 @@ pub struct Backlog {
     /// The number of the stream's records whose transactions the database has lost, and that are
     /// still listed. It is counted up to 10,000.
     pub lost_transactions: u64,
+    /// The number of rows that wait for a review. It is counted up to 1,000.
+    pub withheld_rows: u64,
 }
 
 impl Backlog {
+    /// Returns whether the backlog stays until a person acts.
+    pub(crate) fn needs_attention(self) -> bool {
+        self.lost_transactions > 0 || self.withheld_rows > 0
+    }
+
     pub(crate) fn to_report(self) -> pb::OutboxBacklog {
         pb::OutboxBacklog {
             unsent_rows: self.rows,
             oldest_age_ms: millis(self.oldest_age),
             lost_transactions: self.lost_transactions,
+            withheld_rows: self.withheld_rows,
         }
     }
 }
@@ -155,7 +177,7 @@ impl StatusInner {
     fn current(&self, counted: &StreamBacklog) -> Option<Backlog> {
         let poll_age = self.database_backlog.as_ref()?.at.elapsed();
         let mut backlog = counted.backlog?;
-        let is_bad_news = backlog.to_report().is_late() || backlog.lost_transactions > 0;
+        let is_bad_news = backlog.to_report().is_late() || backlog.needs_attention();
         if backlog.rows > 0 {
             backlog.oldest_age += poll_age;
         }
@@ -167,7 +189,7 @@ impl StatusInner {
     fn backlog(&self, stream: &str) -> Option<Backlog> {
         let is_complete = self.database_backlog.as_ref()?.uncounted_place.is_none();
         let backlog = self.current(self.stream_backlog(stream)?);
-        backlog.filter(|it| is_complete || it.rows > 0 || it.lost_transactions > 0)
+        backlog.filter(|it| is_complete || it.rows > 0 || it.needs_attention())
     }
 
     fn error<'a>(&'a self, sender: &'a SenderStatus) -> Option<&'a (Problem, Instant)> {
@@ -254,6 +276,8 @@ impl Status {
             stream: stream.to_owned(),
             flush: flush.map(|(result, _)| result.clone()),
             database_id,
+            copy_id: reports.copy.id,
+            is_new_copy: reports.copy.is_new,
             is_sender: reports.stream_backlog(stream).map(|it| it.sender)
                 == Some(NamedSender::This),
             error: error.map(|it| it.reason.to_owned()).unwrap_or_default(),
@@ -274,6 +298,8 @@ impl Status {
             Some(pb::ReportOutboxRequest {
                 stream: stream.clone(),
                 database_id: reports.database_id.borrow().clone(),
+                copy_id: reports.copy.id,
+                is_new_copy: reports.copy.is_new,
                 error: NOT_LISTED.to_owned(),
                 backlog: Some(counted.unserved(reports.is_stopping)?),
                 ..pb::ReportOutboxRequest::default()
@@ -407,6 +433,21 @@ impl Status {
         }
     }
 
+    /// Records whether a pusher of another database with this identity is reporting.
+    pub(crate) fn set_has_original(&self, stream: &str, copy_id: u32, has_original: bool) {
+        if let Some(sender) = self.0.lock().senders.get(stream) {
+            let answer = Some((copy_id, has_original));
+            (sender.has_original).send_if_modified(|it| std::mem::replace(it, answer) != answer);
+        }
+    }
+
+    /// Returns a channel with the arguments of the last [`Self::set_has_original`].
+    pub(crate) fn has_original(&self, stream: &str) -> watch::Receiver<Option<(u32, bool)>> {
+        let reports = self.0.lock();
+        let sender = reports.senders.get(stream).cloned().unwrap_or_default();
+        sender.has_original.subscribe()
+    }
+
     /// Has the report on a stream sent now, even if it has not changed.
     pub(crate) fn request_report(&self, stream: &str) {
         if let Some(sender) = self.0.lock().senders.get(stream) {
@@ -429,6 +470,7 @@ impl Status {
     pub(crate) fn set_poll_result(&self, result: Result<DatabaseBacklog, Problem>) {
         let mut reports = self.0.lock();
         if let Ok(database_backlog) = &result {
+            reports.copy = database_backlog.copy;
             let found = database_backlog.database_id.clone().unwrap_or_default();
             if *reports.database_id.borrow() != found {
                 reports.database_id.send_replace(found);
@@ -450,6 +492,7 @@ mod tests {
             rows,
             oldest_age,
             lost_transactions: 0,
+            withheld_rows: 0,
         }
     }
 
@@ -459,6 +502,7 @@ mod tests {
             (name.to_owned(), StreamBacklog { backlog, sender })
         };
         DatabaseBacklog {
+            copy: CopyState::default(),
             at: Instant::now(),
             database_id: Some("id".to_owned()),
             streams: streams.iter().map(counted).collect(),

@@ -78,6 +78,7 @@ mod tests {
             rows,
             oldest_age,
             lost_transactions: 0,
+            withheld_rows: 0,
         };
         SenderProgress {
             stream: "orders".to_owned(),

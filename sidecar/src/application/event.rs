@@ -62,10 +62,15 @@ pub(super) struct EventRequest {
 struct Origin<'a> {
     stream: &'a str,
     written_at: Position,
+    /// The id of an outbox's row, which stays the same if the row is sent again at another position.
+    row_id: Option<&'a str>,
 }
 
 impl Origin<'_> {
     fn id(&self) -> String {
+        if let Some(id) = self.row_id {
+            return id.to_owned();
+        }
         let pb::Position {
             stream_id,
             epoch,
@@ -189,7 +194,19 @@ impl Event<'_> {
         let original = parked_headers::original_of(&self.record, self.stream, self.written_at);
         let original = original.filter(|_| self.is_in_parking_stream);
         let (stream, written_at) = original.unwrap_or((self.stream, self.written_at));
-        Origin { stream, written_at }
+        let mut headers = self.record.headers.as_slice();
+        // Parking has added its headers after those of the original.
+        while original.is_some()
+            && let Some((last, rest)) = headers.split_last()
+            && last.name.starts_with("parked-")
+        {
+            headers = rest;
+        }
+        Origin {
+            stream,
+            written_at,
+            row_id: pyramid_outbox::stable_id(headers),
+        }
     }
 
     /// If the record is a valid event in any form, returns it as an append over HTTP would have
@@ -555,6 +572,29 @@ mod tests {
             ["parked-stream: orders", "parked-position: 7:2:999"],
         ] {
             assert_eq!(sent(b"", "", &own).last().unwrap(), POSITION);
+        }
+    }
+
+    #[test]
+    fn row_of_an_outbox_has_its_mark_as_id() {
+        const MARK: &str = "5b1e3c0a-7f42-4d6b-9a18-2c4e6f8a0b1d";
+        let mark = format!("outbox-mark: {MARK}");
+        let mark = mark.as_str();
+        let time = "outbox-time-ms: 1700000000000";
+        let batch = "outbox-batch: 1:0d9c8b7a-6f5e-4d3c-8b1a-0f9e8d7c6b5a";
+        let parked = ["parked-stream: orders", "parked-position: 5:1:4"];
+        // An earlier order of the headers marks the records that have always had a position as id.
+        for (headers, id) in [
+            (vec![mark, time, batch], MARK),
+            ([&[mark, time, batch][..], &parked].concat(), MARK),
+            (vec![time, mark, batch], "7-2-9"),
+            ([&[time, mark, batch][..], &parked].concat(), "5-1-4"),
+            (event_with(&[mark, time, batch]), "a b"),
+        ] {
+            let event = event(b"", "", &headers);
+            let sent = decode(event.request().headers["ce-id"].as_bytes());
+            assert_eq!(sent.as_deref(), Some(id), "{headers:?}");
+            assert_eq!(event.line().id, id, "{headers:?}");
         }
     }
 

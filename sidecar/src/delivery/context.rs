@@ -1,7 +1,9 @@
 //! [`WorkerContext`]: what the workers of a subscription share.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use pyramid_client::connection;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::origin::Origin;
@@ -10,6 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::application_health::HealthMonitor;
+use super::outputs::Outputs;
 use super::position_checks::CheckSchedule;
 use crate::application::ApplicationClient;
 use crate::application::identity::HandlerIdentity;
@@ -29,6 +32,9 @@ pub(crate) struct WorkerContext {
     pub(crate) reads: SharedReads,
     pub(crate) application: ApplicationClient,
     pub(crate) identity: HandlerIdentity,
+    /// The ids of the streams in the latest assignment.
+    pub(crate) assigned_ids: Mutex<BTreeSet<u64>>,
+    pub(crate) outputs: Arc<Outputs>,
     pub(crate) application_health: HealthMonitor,
     /// Limits the concurrent pushes to one application.
     pub(crate) push_slots: Arc<Semaphore>,

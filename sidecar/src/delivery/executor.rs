@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::action::{Action, Event, FinishedPush, Probe, Purpose, Push, Slot};
 use super::archive::{ARCHIVE_IS_LATE, ArchiveGoal, ArchiveOutcome};
+use super::causes::CauseTracker;
 use super::context::WorkerContext;
 use super::machine::Delivery;
 use super::shard_group::GroupClient;
@@ -46,6 +47,7 @@ pub(super) struct Executor {
     adapter: Option<Box<Adapter>>,
     /// Whether the application has accepted records with the handler's identity in their ticket.
     has_stored_identity: bool,
+    causes: CauseTracker,
     retry_slot: Option<OwnedSemaphorePermit>,
     /// The memory for the next push with records.
     reservation: Option<PushReservation>,
@@ -68,6 +70,7 @@ impl Executor {
             group,
             adapter: adapter.map(Box::new),
             has_stored_identity: false,
+            causes: CauseTracker::default(),
             retry_slot: None,
             reservation: None,
             turn: None,
@@ -116,6 +119,7 @@ impl Executor {
                     &self.group,
                     adapter,
                     &mut self.has_stored_identity,
+                    &mut self.causes,
                     request,
                     summary,
                     limit
@@ -323,6 +327,7 @@ async fn send(
     group: &GroupClient,
     adapter: Option<&mut Adapter>,
     has_stored_identity: &mut bool,
+    causes: &mut CauseTracker,
     mut request: pb::PushRequest,
     summary: PushSummary,
     limit: Duration,
@@ -347,6 +352,20 @@ async fn send(
             result: Ok(result.transpose()?),
         });
     }
+    let is_broadcast = group.settings.borrow().is_broadcast;
+    let cause = match causes
+        .prepare(shared, &group.key, &summary, is_broadcast)
+        .await
+    {
+        Ok(cause) => cause,
+        Err(oversized) => {
+            return Some(FinishedPush {
+                summary,
+                took: Duration::ZERO,
+                result: Err(oversized),
+            });
+        }
+    };
     // A position of an earlier release, or of another port, gets the identity with its next records.
     let checked = if summary.base.is_none() {
         let settings = Arc::clone(&group.settings.borrow());
@@ -358,13 +377,18 @@ async fn send(
     let result = match checked.map(|it| it.map(Box::new)).transpose() {
         Ok(checked) => {
             let application: &ApplicationClient = checked.as_deref().unwrap_or(&shared.application);
-            application.push_within_limit(request, records, limit).await
+            application
+                .push_within_limit(request, cause.as_ref(), records, limit)
+                .await
         }
         Err(error) => Ok(Err(error)),
     };
     if let Ok(result) = &result {
         let response = result.as_ref().ok().and_then(|it| it.result.as_ref());
-        *has_stored_identity |= records > 0 && matches!(response, Some(PushResult::Accepted(_)));
+        if let (Some(cause), Some(PushResult::Accepted(accepted))) = (&cause, response) {
+            *has_stored_identity = true;
+            causes.record_accepted(cause, accepted);
+        }
         shared.application_health.record_push(result);
         shared.metrics.pushed_records.inc_by(records);
     }

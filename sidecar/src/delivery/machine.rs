@@ -396,7 +396,7 @@ impl Delivery {
             self.needs_check = Some(CheckCause::Event);
         }
         if !inputs.has_lease {
-            self.moves = PendingMoves::default();
+            self.moves.clear();
         }
         // The next push finds the position, as it does after a lost response.
         self.claims.pending = None;
@@ -469,7 +469,7 @@ impl Delivery {
         self.effects.push(Effect::ReportNow);
         self.phase = Phase::Standby;
         // The next holder may make them.
-        self.moves = PendingMoves::default();
+        self.moves.clear();
         self.progress.accepted = None;
         self.omissions.stand_by();
         self.suspend()

@@ -32,6 +32,7 @@ pub(crate) struct StreamSettings {
     /// Whether an application without a position has lost it, because the subscription has only one
     /// database, and that has had a position in this stream.
     pub(crate) has_had_position: bool,
+    pub(crate) is_broadcast: bool,
     pub(crate) paused: bool,
     pub(crate) archived_only: bool,
     pub(crate) push_timeout: Duration,
@@ -78,6 +79,7 @@ impl StreamSettings {
             has_had_position: assigned.has_had_position
                 && assignment.mode() == pb::DeliveryMode::Exclusive
                 && !assignment.at_least_once,
+            is_broadcast: assignment.mode() != pb::DeliveryMode::Exclusive,
             paused: assignment.paused,
             archived_only: assignment.archived_only,
             push_timeout: match assignment.push_timeout_ms {

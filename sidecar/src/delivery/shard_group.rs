@@ -449,17 +449,23 @@ impl GroupClient {
         if !self.application.uses_tickets() {
             return Ok(());
         }
-        let shards = self.key.cursor.shard.count().get() as usize;
-        let count = shards.min(self.shared.push_slots.available_permits());
+        let count = self.key.cursor.shard.count().get() as usize;
+        let slots = &*self.shared.push_slots;
         let probe = cursor_request::impossible_probe(&self.key, stream_id);
         let timeout = self.settings.borrow().push_timeout;
         let application = &self.application;
-        let probing = application.probe_overlapping(&probe, count, timeout, OVERLAP_SEARCH_TIME);
+        let probing = application.probe_overlapping_within(
+            slots,
+            &probe,
+            count,
+            timeout,
+            OVERLAP_SEARCH_TIME,
+        );
         match probing.await {
             Err(error) if error == mixed => return Err(error.into()),
             Err(error) => tracing::warn!(
                 stream = %self.key.cursor.stream, subscription = &*self.key.subscription,
-                "the handler fails if {count} pushes overlap; check it with `pyramid test-app`: {error}"
+                "the handler fails if up to {count} pushes overlap; check it with `pyramid test-app`: {error}"
             ),
             Ok(()) => {}
         }

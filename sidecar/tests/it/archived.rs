@@ -96,12 +96,15 @@ async fn start_and_move_wait_for_a_trim_beyond_the_archive() {
         writer.archive("a");
         writer.append("a", &["trimmed"]);
         writer.trim("a", 41);
-        if let Some((epoch, offset)) = stored {
-            let from = position(&writer, epoch, offset);
+        let from = stored.map(|(epoch, offset)| position(&writer, epoch, offset));
+        if let Some(from) = from {
             store_position(&application, from);
-            add_skip(&writer, from, Some(position(&writer, 1, 41)));
         }
         let _pusher = TestPusher::start(&writer, &application).await;
+        if let Some(from) = from {
+            settled(&application).await;
+            add_skip(&writer, from, Some(position(&writer, 1, 41)));
+        }
         wait_for_late_archive(&writer, "a").await;
         assert_eq!(settled(&application).await, stored.as_slice());
         writer.archive("a");

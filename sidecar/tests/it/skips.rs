@@ -367,6 +367,8 @@ async fn move_needs_a_halt_and_a_target_in_the_stream() {
     let application = FakeApplication::start().await;
     writer.trim("a", 7);
     store_position(&application, position(&writer, 1, 6));
+    let _pusher = TestPusher::start(&writer, &application).await;
+    wait_for_state(&writer, "a", PushState::HaltedTrimmed).await;
     add_skip(
         &writer,
         position(&writer, 1, 6),
@@ -377,7 +379,6 @@ async fn move_needs_a_halt_and_a_target_in_the_stream() {
         position(&writer, 1, 9),
         Some(position(&writer, 1, 30)),
     );
-    let _pusher = TestPusher::start(&writer, &application).await;
     let refused = "the recorded move was not made: the stream does not contain 1:1:99;";
     wait_for_report(&writer, "a", "the refusal", |report| {
         report.message.contains(refused)

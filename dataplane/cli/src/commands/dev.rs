@@ -589,6 +589,7 @@ impl StartupContext<'_> {
             object_store_ca: store.objects.store_ca.clone(),
             object_store_http: store.is_plain_http,
             kek_file: dir.kek_file.clone(),
+            outboxes: outboxes.iter().map(outboxes::describe).collect(),
         };
         if let Err(error) = running.write(&dir.path) {
             // Keep running, because the data must stay readable even if the disk is full.

@@ -13,7 +13,7 @@ use crate::backend::BackendArgs;
 use crate::bucket::{Bucket, BucketArgs, explain_error, parse_until, with_progress};
 use crate::connection::ChunkArgs;
 use crate::exit::UsageError;
-use crate::export_file::{ExportPrinter, LOST_CURSORS};
+use crate::export_file::{ExportPrinter, History, LOST_CURSORS};
 use crate::output::{Output, format_time, print_notice};
 use crate::signals::{InterruptedError, ShutdownSignal};
 
@@ -256,7 +256,8 @@ async fn salvage(
     })
     .await?;
     let stream_id = salvage.stream_id().get();
-    let mut printer = ExportPrinter::start(name, stream_id, salvage.offsets(), output)?;
+    let history = History::Abandoned(epoch);
+    let mut printer = ExportPrinter::start(name, stream_id, history, salvage.offsets(), output)?;
     until_interrupted(Box::pin(
         salvage.export(allow_loss, |batch: &Batch| printer.batch(batch)),
     ))
@@ -313,7 +314,13 @@ async fn export(
     };
     let first = found.first_offset;
     let next = found.next_offset;
-    let mut printer = ExportPrinter::start(name, found.stream_id.get(), first..next, output)?;
+    let history = if options.from_chunks {
+        History::Unknown
+    } else {
+        History::Epoch(recovery.state().epoch())
+    };
+    let mut printer =
+        ExportPrinter::start(name, found.stream_id.get(), history, first..next, output)?;
     until_interrupted(Box::pin(
         recovery.export(name, |batch: &Batch| printer.batch(batch)),
     ))

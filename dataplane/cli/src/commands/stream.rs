@@ -17,6 +17,7 @@ mod scan;
 
 use clap::Subcommand;
 
+pub(crate) use self::cursor::CursorClient;
 use crate::backend::BackendArgs;
 use crate::output::Output;
 

@@ -90,6 +90,7 @@ fn chunk_flags_override_the_dev_settings() {
         objects: None,
         object_store_ca: ca.map(PathBuf::from),
         object_store_http: http,
+        outboxes: Vec::new(),
         kek_file: PathBuf::new(),
     };
     let flags = |ca: Option<&str>, http| ChunkArgs {

@@ -3,10 +3,7 @@
 -- Only the privileges on the tables decide what a role can do. A function has the privileges of its caller,
 -- so the functions keep PostgreSQL's usual EXECUTE for PUBLIC.
 DECLARE
-    -- Above READ COMMITTED, an overlapping migration can leave two visible versions of the function.
-    owner CONSTANT regrole := (
-        SELECT proowner FROM pg_proc WHERE oid = '@schema@.pyramid_outbox_poll(text[], text[], boolean)'::regprocedure LIMIT 1
-    );
+    owner CONSTANT regrole := coalesce(old_owner, (SELECT oid FROM pg_roles WHERE rolname = current_user));
     -- Revision 1 has let its objects inherit default privileges. On existing objects, those look like
     -- deliberate grants. So an upgrade revokes only from the roles that Supabase serves over HTTP.
     api_roles CONSTANT oid[] := ARRAY(

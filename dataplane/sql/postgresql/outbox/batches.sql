@@ -1,6 +1,7 @@
 -- Forms a new batch after `base`, which is the chain's last batch, and raises id_bound if possible.
 -- `batch_name` is NULL if no row waits.
--- `drawn_id` is from pyramid_outbox_drawn_id. This is the only function that decides what a batch contains.
+-- `drawn_id` is from pyramid_outbox_drawn_id. Only this function puts rows into a new batch. The pusher can then take
+-- rows out again, with pyramid_outbox_withhold.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_form_batch(
     base @schema@.pyramid_outbox_batches, server_since bigint, drawn_id bigint,
     OUT batch_name text, OUT row_count bigint, OUT bytes bigint, OUT first_mark uuid, OUT has_more boolean
@@ -123,6 +124,7 @@ END $$;
 --   other_identity  the database has been reset since the caller's last poll
 --   other_target    the outbox has sent to another stream, or only to other Writers
 --   other_stream    this stream has no chain yet, and the chain of `other_stream` has the cursor's batch
+--   stopped         a withheld row must be reviewed first
 --   older_server    a database on an older server has the same identity, and is sending
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_batch(
     stream_name text, caller_id uuid, new_target text, target_epoch numeric, cursor_value text,
@@ -234,6 +236,10 @@ BEGIN
     END IF;
 
     IF base = last.number THEN
+        IF @schema@.pyramid_outbox_is_stopped(stream_name) THEN
+            outcome := 'stopped';
+            RETURN;
+        END IF;
         formed := @schema@.pyramid_outbox_form_batch(last, chain.server_since, drawn_id);
         batch_name := formed.batch_name;
         row_count := formed.row_count;
@@ -275,11 +281,11 @@ END $$;
 
 -- Returns the fields of the records that the stream's rows with these marks become.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_fields(stream_name text, marks uuid[])
-RETURNS TABLE (place bigint, mark uuid, time_ms bigint, key bytea, value bytea, header_names text[], header_values text[], bytes bigint)
+RETURNS TABLE (place bigint, mark uuid, time_ms bigint, key bytea, value bytea, header_names text[], header_values text[], cause text, bytes bigint)
 STABLE LANGUAGE sql AS $$
     SELECT place, mark, CASE WHEN isfinite(created_at) THEN (date_part('epoch', created_at) * 1000)::bigint ELSE 0 END, key, value,
         CASE WHEN headers IS NOT NULL THEN ARRAY(SELECT h.key FROM jsonb_each_text(headers) AS h) END,
-        CASE WHEN headers IS NOT NULL THEN ARRAY(SELECT coalesce(h.value, '') FROM jsonb_each_text(headers) AS h) END, bytes
+        CASE WHEN headers IS NOT NULL THEN ARRAY(SELECT coalesce(h.value, '') FROM jsonb_each_text(headers) AS h) END, cause, bytes
     FROM @schema@.pyramid_outbox_rows(stream_name, marks)
 $$;
 
@@ -287,7 +293,7 @@ $$;
 -- more than `bytes_max` bytes. This is separate from pyramid_outbox_next_batch, so that the stream's
 -- row is not locked while the server sends a large result.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_records(stream_name text, batch_name text, bytes_max bigint)
-RETURNS TABLE (mark text, time_ms bigint, key bytea, value bytea, header_names text[], header_values text[])
+RETURNS TABLE (mark text, time_ms bigint, key bytea, value bytea, header_names text[], header_values text[], cause text)
 -- All statements of a stable function have the same snapshot.
 STABLE LANGUAGE plpgsql AS $$
 DECLARE
@@ -301,7 +307,7 @@ BEGIN
         PERFORM set_config('tcp_user_timeout', '10s', true);
     END IF;
     RETURN QUERY
-    SELECT outbox.mark::text, outbox.time_ms, outbox.key, outbox.value, outbox.header_names, outbox.header_values
+    SELECT outbox.mark::text, outbox.time_ms, outbox.key, outbox.value, outbox.header_names, outbox.header_values, outbox.cause
     FROM (SELECT *, sum(bytes) OVER () AS total_bytes FROM @schema@.pyramid_outbox_fields(stream_name, batch_marks)) AS outbox
     WHERE outbox.total_bytes <= bytes_max ORDER BY outbox.place;
 END $$;

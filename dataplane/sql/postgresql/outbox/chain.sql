@@ -10,6 +10,7 @@ LANGUAGE plpgsql AS $$
 DECLARE
     this_server CONSTANT text := @schema@.pyramid_outbox_server();
     chain @schema@.pyramid_outbox_streams;
+    new_copy_id integer;
     ignored text;
 BEGIN
     -- At a higher isolation level, the caller would not see the changes of the lock's previous holder.
@@ -26,6 +27,10 @@ BEGIN
         INSERT INTO @schema@.pyramid_outbox_streams (stream) VALUES (stream_name) ON CONFLICT DO NOTHING;
     END LOOP;
     IF chain.server IS DISTINCT FROM this_server THEN
+        new_copy_id := @schema@.pyramid_outbox_find_copy();
+        UPDATE @schema@.pyramid_outbox_settings
+        SET system_id = @schema@.pyramid_outbox_system_id(), copy_id = coalesce(new_copy_id, copy_id), is_new_copy = is_new_copy OR new_copy_id IS NOT NULL
+        WHERE is_only_row AND (new_copy_id IS NOT NULL OR system_id IS DISTINCT FROM @schema@.pyramid_outbox_system_id());
         UPDATE @schema@.pyramid_outbox_streams
         SET server = this_server, inherited_number_max = NULL, server_since = (
             -- All streams of a server get the same server_since. If two databases share an identity,
@@ -35,7 +40,8 @@ BEGIN
                 max(server_since) + 1 + floor(random() * 100)::bigint,
                 -- After a mere restart, use the server's start time. A quiet outbox notices a restart
                 -- late, and would otherwise seem newer than a clone that was made since the restart.
-                (1000 * date_part('epoch', CASE WHEN bool_or(split_part(server, ' ', 1) = split_part(this_server, ' ', 1))
+                (least(63, coalesce(max(server_since) >> 42, 0) + (new_copy_id IS NOT NULL)::integer) << 42)
+                + (1000 * date_part('epoch', CASE WHEN bool_or(split_part(server, ' ', 1) = split_part(this_server, ' ', 1))
                     THEN pg_postmaster_start_time() ELSE clock_timestamp() END))::bigint
             )) FROM @schema@.pyramid_outbox_streams
         )
@@ -89,8 +95,14 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_waiting(stream_name text, id_
 RETURNS TABLE (id bigint, mark uuid) STABLE LANGUAGE sql AS $$
     (SELECT id, mark FROM @schema@.pyramid_outbox_queue WHERE stream = stream_name AND id >= id_bound ORDER BY id LIMIT count_max)
     UNION ALL
-    (SELECT id, mark FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked ORDER BY id LIMIT count_max)
+    (SELECT id, mark FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked AND id < 1::bigint << 62 ORDER BY id LIMIT count_max)
 $$;
+
+-- Returns whether the stream has a withheld row that must be reviewed before any later row is sent.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_is_stopped(stream_name text) RETURNS boolean STABLE LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN EXISTS (SELECT FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked AND id >= @schema@.pyramid_outbox_first_id('unsure'));
+END $$;
 
 -- Returns whether all transactions that are older than `xid` have ended.
 -- The caller has read `xid` from a row that the transaction `xid` has committed. If `xid` is in the
@@ -116,13 +128,13 @@ RETURNS bigint IMMUTABLE LANGUAGE sql AS $$
 $$;
 
 -- Returns the stream's rows that have these marks. `place` is the index of a row's mark in `marks`.
--- `bytes` is an upper bound for the size of the key, the value and the encoded headers.
+-- `bytes` is an upper bound for the size of the key, the value, the encoded headers and the cause.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_rows(stream_name text, marks uuid[])
-RETURNS TABLE (place bigint, mark uuid, key bytea, value bytea, headers jsonb, created_at timestamptz, bytes bigint)
+RETURNS TABLE (place bigint, mark uuid, key bytea, value bytea, headers jsonb, created_at timestamptz, cause text, bytes bigint)
 STABLE LANGUAGE sql AS $$
-    SELECT listed.place, listed.mark, key, value, headers, created_at, bytes
+    SELECT listed.place, listed.mark, key, value, headers, created_at, cause, bytes
     FROM unnest(marks) WITH ORDINALITY AS listed (mark, place), LATERAL (
-        SELECT *, length(key)::bigint + length(value) + CASE WHEN headers IS NULL THEN 0 ELSE (
+        SELECT *, length(key)::bigint + length(value) + coalesce(octet_length(cause), 0) + CASE WHEN headers IS NULL THEN 0 ELSE (
             SELECT coalesce(sum(length(convert_to(concat(h.key, h.value), 'UTF8')) + 12), 0) FROM jsonb_each_text(headers) AS h
         ) END AS bytes
         -- LIMIT makes the planner look each row up by its mark, whatever the statistics are.

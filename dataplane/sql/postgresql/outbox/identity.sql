@@ -20,12 +20,14 @@ BEGIN
 END $$;
 
 -- Gives the database an identity unless it has one. The caller must have found pyramid_outbox empty,
--- because a new identity would send existing rows again.
+-- apart from withheld rows, because a new identity would send existing rows again.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_draw_identity() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.pyramid_outbox_check_indexes();
-    INSERT INTO @schema@.pyramid_outbox_settings AS settings (database_id) VALUES (gen_random_uuid())
-    ON CONFLICT (is_only_row) DO UPDATE SET database_id = excluded.database_id WHERE settings.database_id IS NULL;
+    INSERT INTO @schema@.pyramid_outbox_settings AS settings (database_id, identity_origin) VALUES (gen_random_uuid(), 'empty outbox')
+    ON CONFLICT (is_only_row) DO UPDATE SET database_id = excluded.database_id, identity_origin = excluded.identity_origin,
+        copy_id = 0, is_new_copy = false
+    WHERE settings.database_id IS NULL;
     IF FOUND THEN
         -- Delete what is left of the old identity. If a tool has emptied the tables one at a time, a
         -- pusher can have added rows to these tables in between. The extension safeupdate demands the WHERE.
@@ -97,4 +99,41 @@ BEGIN
         (SELECT oid FROM pg_database WHERE datname = current_database()), '/', '@schema@.pyramid_outbox_streams'::regclass::oid,
         ' ', (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint
     );
+END $$;
+
+-- Returns the identifier of the PostgreSQL cluster, which a failover keeps, or NULL if this role may not read it.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_system_id() RETURNS bigint STABLE LANGUAGE plpgsql AS $$
+BEGIN
+    IF has_function_privilege('pg_control_system()', 'EXECUTE') THEN
+        RETURN (pg_control_system()).system_identifier;
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Returns a new copy_id if these tables were copied since a pusher last locked a chain, as by a dump, a template or
+-- logical replication, and otherwise NULL. A failover is no copy. Neither is a dump that is restored over the same
+-- database while its server keeps running.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_find_copy() RETURNS integer STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    this_server CONSTANT text := @schema@.pyramid_outbox_server();
+    is_same boolean;
+BEGIN
+    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE server = this_server) THEN
+        RETURN NULL;
+    END IF;
+    SELECT bool_or(
+        split_part(server, ' ', 1) = split_part(this_server, ' ', 1)
+        OR split_part(server, '/', 1) = split_part(this_server, '/', 1) AND split_part(server, ' ', 2) = split_part(this_server, ' ', 2)
+    ) INTO is_same FROM @schema@.pyramid_outbox_streams;
+    IF NOT is_same OR is_same AND (SELECT system_id FROM @schema@.pyramid_outbox_settings WHERE is_only_row) <> @schema@.pyramid_outbox_system_id() THEN
+        RETURN (hashtext(this_server) & 2147483647) | 1;
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Lets the copy `allowed_id` send. The pusher calls this when no pusher of another copy is left, as after a move.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_adopt(stream_name text, allowed_id integer) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check(), @schema@.pyramid_outbox_lock(stream_name);
+    UPDATE @schema@.pyramid_outbox_settings SET is_new_copy = false WHERE is_only_row AND is_new_copy AND copy_id = allowed_id;
 END $$;

@@ -118,17 +118,18 @@ BEGIN
 END $$;
 
 -- Returns the pending work of each stream, and changes nothing. `cursors` has the last value that the
--- caller has read of each stream's cursor, or NULL. `with_backlog` adds the counts of unsent and lost
--- rows, and adds the other streams that have such rows.
+-- caller has read of each stream's cursor, or NULL. `with_backlog` adds what is known of a copy, and the counts of
+-- unsent, lost and withheld rows, and adds the other streams that have such rows.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_poll(streams text[], cursors text[], with_backlog boolean)
 RETURNS TABLE (
     stream text, database_id uuid, sender text, claimed_at timestamptz, other_server text, target text, last_batch text,
     is_at_start boolean, has_waiting boolean, needs_bound boolean, needs_expiry boolean,
-    unsent_rows bigint, oldest_age_ms bigint, lost_rows bigint
+    unsent_rows bigint, oldest_age_ms bigint, lost_rows bigint, withheld_rows bigint, is_stopped boolean, copy_id integer, is_new_copy boolean
 ) STABLE LANGUAGE plpgsql AS $$
 DECLARE
     other_streams_max CONSTANT integer := 100;
     counted_rows_max CONSTANT integer := 10000;
+    withheld_rows_max CONSTANT integer := 1000;
     settings CONSTANT @schema@.pyramid_outbox_settings := @schema@.pyramid_outbox_check();
     drawn_id CONSTANT bigint := (SELECT last_value FROM @schema@.pyramid_outbox_id_seq);
     own_count CONSTANT integer := cardinality(streams);
@@ -146,6 +147,9 @@ BEGIN
                 'as their owner, run SELECT @schema@.pyramid_grant(' || quote_literal(current_user) || ', ''send'')';
         END IF;
         streams := streams || @schema@.pyramid_outbox_other_streams(streams, other_streams_max);
+        copy_id := @schema@.pyramid_outbox_find_copy();
+        is_new_copy := copy_id IS NOT NULL OR settings.is_new_copy;
+        copy_id := coalesce(copy_id, settings.copy_id, 0);
     END IF;
     database_id := settings.database_id;
     FOR polled IN
@@ -182,13 +186,17 @@ BEGIN
         needs_expiry := polled.needs_expiry;
         lost_rows := polled.lost_rows;
         IF with_backlog THEN
+            SELECT count(*), max(id) >= @schema@.pyramid_outbox_first_id('unsure') INTO withheld_rows, is_stopped FROM (
+                SELECT id FROM @schema@.pyramid_outbox AS o WHERE o.stream = polled.name AND NOT is_tracked AND id >= 1::bigint << 62
+                ORDER BY id DESC LIMIT withheld_rows_max
+            ) AS withheld;
             unsent_rows := 0;
             oldest_age_ms := 0;
             IF has_waiting OR NOT coalesce(cursors[polled.place] = last_batch, polled.archived_at IS NOT NULL OR last_batch IS NULL) THEN
                 SELECT * INTO unsent_rows, oldest_age_ms FROM @schema@.pyramid_outbox_backlog(stream, cursors[polled.place], polled.id_bound);
             END IF;
         END IF;
-        IF polled.place <= own_count OR has_waiting OR unsent_rows > 0 OR lost_rows > 0 THEN
+        IF polled.place <= own_count OR has_waiting OR unsent_rows > 0 OR lost_rows > 0 OR withheld_rows > 0 THEN
             RETURN NEXT;
         END IF;
     END LOOP;
@@ -212,7 +220,7 @@ BEGIN
     IF first_waiting_id IS NOT NULL THEN
         last_waiting_id := greatest(
             (SELECT max(id) FROM @schema@.pyramid_outbox_queue WHERE stream = stream_name AND id >= bound),
-            (SELECT max(id) FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked)
+            (SELECT max(id) FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked AND id < 1::bigint << 62)
         );
     END IF;
     cursor_number := @schema@.pyramid_outbox_number(stream_name, cursor_value);

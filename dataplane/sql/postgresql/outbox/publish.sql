@@ -139,8 +139,10 @@ BEGIN
     END IF;
 
     -- A tracked row draws no id before the commit, so the application's lastval() does not change.
-    INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers, is_tracked, id, xact_id, xact_start)
-    SELECT stream, key_bytes, value, headers, true, 0, pg_current_xact_id(), now() WHERE @schema@.pyramid_outbox_will_queue();
+    INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers, is_tracked, id, xact_id, xact_start, cause)
+    SELECT stream, key_bytes, value, headers, true, 0, pg_current_xact_id(), now(),
+        CASE WHEN current_setting('pyramid.matched_push', true) <> '' THEN @schema@.pyramid_outbox_cause(stream) END
+    WHERE @schema@.pyramid_outbox_will_queue();
     IF NOT FOUND THEN
         PERFORM @schema@.pyramid_outbox_insert_untracked(stream, key_bytes, value, headers);
     END IF;

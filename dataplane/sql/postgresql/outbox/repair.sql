@@ -18,8 +18,22 @@ BEGIN
     WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE other_server IS NOT NULL);
 END $$;
 
--- Deletes the outbox's rows in a copy of a database, because the original database sends them, and draws a
--- new identity. Returns how many of the deleted rows were not known to be archived.
+-- Assigns all rows and batches of a stream to another stream.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_reassign(old_name text, new_name text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.pyramid_outbox_check(), @schema@.pyramid_outbox_check_record(new_name, '', '', NULL);
+    PERFORM @schema@.pyramid_outbox_lock(name) FROM unnest(ARRAY[least(old_name, new_name COLLATE "C"), greatest(old_name, new_name COLLATE "C")]) AS name;
+    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = new_name) THEN
+        IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = old_name) THEN
+            RAISE invalid_parameter_value USING MESSAGE = 'pyramid_outbox_rename: this outbox has already sent to ' || new_name;
+        END IF;
+    END IF;
+    UPDATE @schema@.pyramid_outbox_batches SET stream = new_name WHERE stream = old_name;
+    UPDATE @schema@.pyramid_outbox SET stream = new_name WHERE stream = old_name;
+END $$;
+
+-- Gives a copy of a database a new identity. The original sends the rows that exist, so the function deletes those that
+-- are archived. It cannot know that it runs in the copy, so it withholds the other rows, and returns their number.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_start_afresh() RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     row_count bigint;
@@ -35,8 +49,43 @@ BEGIN
             'this database has been sending, so it may be the original, and ' || row_count || ' of its rows are not archived. '
             || 'If it is the copy, first run DELETE FROM @schema@.pyramid_outbox WHERE true';
     END IF;
-    TRUNCATE @schema@.pyramid_outbox, @schema@.pyramid_outbox_queue;
+
+    -- The rows keep the order in which they would have been sent.
+    UPDATE @schema@.pyramid_outbox AS outbox SET is_tracked = false, id = @schema@.pyramid_outbox_first_id('copy') + kept.place FROM (
+        SELECT mark, row_number() OVER (ORDER BY stage, major, minor) AS place FROM (
+            SELECT mark, 1 AS stage, id AS major, 0 AS minor FROM @schema@.pyramid_outbox WHERE NOT is_tracked AND id >= 1::bigint << 62
+            UNION ALL
+            SELECT mark, 2, number, place FROM @schema@.pyramid_outbox_batches, unnest(marks) WITH ORDINALITY AS listed (mark, place) WHERE archived_at IS NULL
+            UNION ALL
+            SELECT mark, 3, id, 0 FROM @schema@.pyramid_outbox WHERE NOT is_tracked AND id < 1::bigint << 62
+            UNION ALL
+            SELECT mark, 3, id, 0 FROM @schema@.pyramid_outbox_queue
+        ) AS unarchived
+    ) AS kept WHERE outbox.mark = kept.mark;
+    GET DIAGNOSTICS row_count = ROW_COUNT;
+    IF row_count = 0 THEN
+        TRUNCATE @schema@.pyramid_outbox;
+    END IF;
+    TRUNCATE @schema@.pyramid_outbox_queue;
+    PERFORM set_config('pyramid.is_expiring', 'on', true);
+    DELETE FROM @schema@.pyramid_outbox WHERE is_tracked;
+    PERFORM set_config('pyramid.is_expiring', '', true);
     UPDATE @schema@.pyramid_outbox_settings SET database_id = NULL WHERE is_only_row;
     PERFORM @schema@.pyramid_outbox_draw_identity();
+    UPDATE @schema@.pyramid_outbox_settings SET identity_origin = 'detach' WHERE is_only_row;
+    RETURN row_count;
+END $$;
+
+-- Deletes the rows that are withheld for a reason, and returns their number.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_delete_withheld(reason text) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+    row_count bigint;
+BEGIN
+    IF (reason IN ('copy', 'doubtful', 'repeat')) IS NOT TRUE THEN
+        RAISE invalid_parameter_value USING MESSAGE =
+            'pyramid_outbox_drop_withheld: the reason must be ''copy'', ''doubtful'' or ''repeat''. Other rows need `pyramid outbox review`';
+    END IF;
+    DELETE FROM @schema@.pyramid_outbox WHERE NOT is_tracked AND id >= 1::bigint << 62 AND @schema@.pyramid_outbox_reason(id) = reason;
+    GET DIAGNOSTICS row_count = ROW_COUNT;
     RETURN row_count;
 END $$;

@@ -36,6 +36,8 @@ END $$;
 -- The function is SECURITY DEFINER because the role at the commit has only INSERT on pyramid_outbox, or no
 -- privilege at all if the application publishes through a SECURITY DEFINER function of its own.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_order() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql AS $$
+DECLARE
+    ignored text;
 BEGIN
     -- Check the table before any column of NEW, whose type another role could have defined.
     IF TG_RELID <> '@schema@.pyramid_outbox'::regclass THEN
@@ -50,10 +52,15 @@ BEGIN
         ELSIF NOT @schema@.pyramid_outbox_track(NEW.ctid) THEN
             RETURN NULL;
         END IF;
-    ELSIF current_setting('pyramid.has_changed_new_row', true) = 'on' THEN
-        SELECT stream INTO NEW.stream FROM @schema@.pyramid_outbox WHERE mark = NEW.mark AND is_tracked;
-        IF NOT FOUND THEN
-            RETURN NULL;
+    ELSIF NEW.cause IS NOT NULL OR current_setting('pyramid.has_changed_new_row', true) = 'on' THEN
+        IF NEW.cause IS NOT NULL THEN
+            ignored := @schema@.pyramid_outbox_count_queued(NEW.stream, NEW.ctid);
+        END IF;
+        IF current_setting('pyramid.has_changed_new_row', true) = 'on' THEN
+            SELECT stream INTO NEW.stream FROM @schema@.pyramid_outbox WHERE mark = NEW.mark AND is_tracked;
+            IF NOT FOUND THEN
+                RETURN NULL;
+            END IF;
         END IF;
     END IF;
 
@@ -93,13 +100,14 @@ BEGIN
     ELSIF FOUND THEN
         NEW.is_tracked := false;
         NEW.id := queued_id;
+        NEW.cause := NULL;  -- The new stream may have later rows of the same input, but lacks this row.
     ELSIF OLD.is_tracked AND NOT NEW.is_tracked THEN
         -- The row has lost its id with its place in the queue. It waits before all queued rows, in the order of time.
         NEW.id := (date_part('epoch', OLD.created_at) * 1000000)::bigint - (1::bigint << 62);
     ELSIF NEW.is_tracked AND EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = OLD.stream) THEN
         RAISE integrity_constraint_violation USING MESSAGE =
             'this row belongs to a batch of ' || OLD.stream || '. To send it to another stream, also set is_tracked = false. '
-            || 'To rename the stream, update pyramid_outbox_batches first, in the same transaction';
+            || 'To rename the stream, call pyramid_outbox_rename';
     END IF;
     RETURN NEW;
 END $$;

@@ -3,15 +3,21 @@
 DECLARE
     attempts_max CONSTANT integer := 30;
     lock_timeout CONSTANT text := current_setting('lock_timeout');
+    outdated regprocedure;
 BEGIN
     FOR attempt IN 1..attempts_max LOOP
         EXIT WHEN to_regclass('@schema@.pyramid_outbox') IS NULL OR to_regprocedure('@schema@.pyramid_outbox_enqueue()') IS NULL
-            AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('@schema@.pyramid_outbox') AND attname = 'xact_id');
+            AND (SELECT count(*) = 2 FROM pg_attribute WHERE (attrelid, attname) IN (
+                (to_regclass('@schema@.pyramid_outbox'), 'cause'), (to_regclass('@schema@.pyramid_outbox_settings'), 'is_new_copy')
+            ));
         BEGIN
             PERFORM set_config('lock_timeout', '300', true);
             -- This statement only locks the view, which its readers do before they lock the table.
             ALTER VIEW IF EXISTS @schema@.pyramid_outbox_unarchived RESET (check_option);
-            ALTER TABLE @schema@.pyramid_outbox ADD IF NOT EXISTS xact_id xid8, ADD IF NOT EXISTS xact_start timestamptz;
+            ALTER TABLE @schema@.pyramid_outbox ADD IF NOT EXISTS xact_id xid8, ADD IF NOT EXISTS xact_start timestamptz, ADD IF NOT EXISTS cause text;
+            ALTER TABLE IF EXISTS @schema@.pyramid_outbox_settings ADD IF NOT EXISTS identity_origin text NOT NULL DEFAULT 'revision 1',
+                ADD IF NOT EXISTS system_id bigint, ADD IF NOT EXISTS copy_id integer NOT NULL DEFAULT 0,
+                ADD IF NOT EXISTS is_new_copy boolean NOT NULL DEFAULT false;
             DROP TRIGGER IF EXISTS pyramid_outbox_order ON @schema@.pyramid_outbox_queue;
             DROP TRIGGER IF EXISTS pyramid_outbox_enqueue ON @schema@.pyramid_outbox;
             PERFORM set_config('lock_timeout', lock_timeout, true);
@@ -25,7 +31,11 @@ BEGIN
             PERFORM pg_sleep(1);
         END;
     END LOOP;
-    IF to_regprocedure('@schema@.pyramid_outbox_enqueue()') IS NOT NULL THEN
-        DROP FUNCTION @schema@.pyramid_outbox_enqueue();
-    END IF;
+    -- CREATE OR REPLACE cannot add a column to the result of a function.
+    FOR outdated IN
+        SELECT oid FROM pg_proc WHERE pronamespace = '@schema@'::regnamespace
+            AND proname ~ '^pyramid_outbox_(enqueue|rows|fields|records|poll)$' AND (proargnames && '{cause,withheld_rows}') IS NOT TRUE
+    LOOP
+        EXECUTE 'DROP FUNCTION ' || outdated;
+    END LOOP;
 END;

@@ -47,8 +47,8 @@ END $$;
 --
 -- The locks last until the server has sent the result, which must therefore fit into the buffer of a socket. So
 -- `records` is NULL for a batch that does not fit, and the streams after that batch are left for the next call.
--- `records` has a line for each record: the mark, the time, and in hexadecimal the key, the value, and the name
--- and the value of each header.
+-- `records` has a line for each record: the mark, the time, and in hexadecimal the cause, the key, the value, and
+-- the name and the value of each header.
 --
 -- The last row has no `place`. Its `has_more` says whether streams were left for the next call.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_batches(
@@ -67,6 +67,12 @@ BEGIN
     FOREACH ready IN ARRAY @schema@.pyramid_outbox_wait(streams, may_wait, wait_ms, step_ms) LOOP
         EXIT WHEN room_bytes < 0;
         next := @schema@.pyramid_outbox_next_batch(streams[ready], caller_ids[ready]::uuid, targets[ready], epochs[ready]::numeric, cursors[ready]);
+        -- A new copy's pusher must first poll, and ask the Writer. The first batch of a server always has `has_more`.
+        IF next.has_more THEN
+            IF (SELECT is_new_copy FROM @schema@.pyramid_outbox_settings WHERE is_only_row) THEN
+                next.outcome := 'other_identity';
+            END IF;
+        END IF;
         room_bytes := room_bytes - 128 - CASE WHEN next.outcome = 'batch' THEN next.bytes + 32 * next.row_count ELSE 0 END;
         batch_marks := NULL;
         IF next.outcome = 'batch' AND room_bytes >= 0 THEN
@@ -76,7 +82,8 @@ BEGIN
         RETURN QUERY
         SELECT ready, next.outcome, next.base_name, next.batch_name, next.row_count, next.bytes, next.first_mark, next.has_more,
             next.oldest_number, next.last_number, next.other_stream,
-            string_agg(concat_ws(' ', mark, time_ms, encode(key, 'hex'), encode(value, 'hex'), CASE WHEN header_names IS NOT NULL THEN (
+            string_agg(concat_ws(' ', mark, time_ms, coalesce(encode(convert_to(cause, 'UTF8'), 'hex'), ''), encode(key, 'hex'), encode(value, 'hex'),
+            CASE WHEN header_names IS NOT NULL THEN (
                 SELECT string_agg(encode(convert_to(name, 'UTF8'), 'hex') || ' ' || encode(convert_to(content, 'UTF8'), 'hex'), ' ')
                 FROM unnest(header_names, header_values) AS header (name, content)
             ) END), chr(10) ORDER BY fields.place)

@@ -13,7 +13,7 @@ use pyramid_state::{ControlOutcome, State, Stream, id_in_epoch};
 
 use crate::member::{Member, refusals};
 use crate::memory::MemoryAccount;
-use crate::outboxes::{self, Entry};
+use crate::outboxes::{self, Entry, HANDOVER_TIME, PUSHER_BYTES};
 use crate::permissions::{Caller, Permission};
 use crate::pool::Pool;
 
@@ -193,14 +193,22 @@ pub(super) async fn report_outbox(
     let _turn = allowance.steps.take().await;
     let state = member.view.read(|state, _| state.clone());
     member.outboxes.remove_expired(&state);
+    let leader_age = member.attachments.leader_age(term);
+    let is_new_leader = leader_age.is_none_or(|it| it < HANDOVER_TIME);
+    let has_original = (member.outboxes).has_original(term, caller, &report, is_new_leader);
     let stream = state.stream_by_name(&name);
     if let Some(stream) = stream.filter(|it| caller.can_report_outbox(it)) {
         let mut memory = account.for_tenant(Pool::Attachments);
         memory.grow(outboxes::memory_bytes(&report) + caller.identity().len())?;
-        let entry = Entry::new(caller, report, &stream.cursors, memory);
-        member.outboxes.insert(term, stream.id, entry);
+        let mut pusher_memory = account.for_tenant(Pool::Attachments);
+        pusher_memory.grow(PUSHER_BYTES)?;
+        let is_copy = has_original == Some(true);
+        let entry = Entry::new(caller, report, is_copy, &stream.cursors, memory);
+        member
+            .outboxes
+            .insert(term, stream.id, entry, pusher_memory);
     }
-    Ok(pb::ReportOutboxResponse {})
+    Ok(pb::ReportOutboxResponse { has_original })
 }
 
 pub(super) async fn list(

@@ -1,7 +1,7 @@
 //! Converts outcomes and errors into the responses and refusals that clients receive.
 
 use pyramid_protocol::limits::{CURSORS_PER_STREAM_MAX, PRODUCERS_PER_STREAM_MAX};
-use pyramid_protocol::outbox::is_outbox_cursor;
+use pyramid_protocol::outbox::{is_outbox_cursor, is_watermark};
 use pyramid_protocol::pb::v1::refusal::Detail;
 use pyramid_protocol::pb::v1::{self as pb, Effect, Reason, Refusal, append_response};
 use pyramid_protocol::{SpiffeId, StreamId};
@@ -178,9 +178,15 @@ pub(crate) fn cursor_denied(stream: &str, name: &str, owner: &str, identity: &st
         let is_guest = tenant != Tenant::of_object(stream);
         let give = give(if is_guest { "" } else { identity });
         let remove = Command::new("stream cursor rm", stream).operand(name);
+        // Without its watermark, a handler would publish its history again.
+        let choice = if is_watermark(name) {
+            " if this outbox continues the work of the owner's subscription".to_owned()
+        } else {
+            format!(" if the owner has sent this outbox before, and otherwise {remove}")
+        };
         format!(
             "have an appender of the stream's own namespace, or one of the stream's managers, run \
-             {give} if the owner has sent this outbox before, and otherwise {remove}"
+             {give}{choice}"
         )
     } else {
         let give = give(identity);

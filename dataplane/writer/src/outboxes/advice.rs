@@ -1,8 +1,9 @@
 //! Words the advice about an outbox for the place where its pusher runs: with Secrets and annotations
 //! in a Pod, and with flags elsewhere. This module performs no I/O.
 
-use pyramid_protocol::outbox::{DATABASE, NOT_INSTALLED, NOT_LISTED};
+use pyramid_protocol::outbox::{DATABASE, NOT_INSTALLED, NOT_LISTED, REVIEW_NEEDED, ROWS_EXPIRED};
 use pyramid_protocol::pb::v1::{OutboxCause, OutboxHost, ReportOutboxRequest};
+use pyramid_telemetry::commands::Command;
 
 pub(super) const GUIDE: &str = "docs/guides/outbox.md";
 
@@ -83,8 +84,37 @@ impl<'a> Pusher<'a> {
         )
     }
 
-    /// Explains an error, whose `cause` only matters for `DATABASE`.
-    pub(super) fn error(self, error: &str, cause: OutboxCause) -> String {
+    /// Returns how to review the outbox of a stream, as the end of a sentence.
+    fn review(self, stream: &str) -> String {
+        let command = Command::new("outbox review", stream);
+        if self.0.host() == OutboxHost::Dev {
+            format!("run {command}")
+        } else {
+            format!("set PYRAMID_OUTBOX_URL to the database's URL, and run {command}")
+        }
+    }
+
+    /// Explains withheld rows.
+    pub(super) fn withheld(self, stream: &str) -> String {
+        format!(
+            "Rows that the stream may already have are withheld in {}. To drop or release them, {}.",
+            self.database(),
+            self.review(stream)
+        )
+    }
+
+    /// Explains a database that was loaded from a dump, and whose original has a running pusher.
+    pub(super) fn copy(self) -> String {
+        format!(
+            "Nothing is sent from {}, which was loaded from a dump, while a pusher runs for its \
+             original. To keep it as a copy, call pyramid_outbox_detach() in it. If it replaces the \
+             original, stop the original's pushers.",
+            self.database()
+        )
+    }
+
+    /// Explains an error in sending to `stream`. The `cause` only matters for `DATABASE`.
+    pub(super) fn error(self, stream: &str, error: &str, cause: OutboxCause) -> String {
         let database = self.database();
         let advice = match error {
             NOT_LISTED => {
@@ -101,6 +131,14 @@ impl<'a> Pusher<'a> {
                 self.url()
             ),
             DATABASE => self.database_error(cause),
+            REVIEW_NEEDED => format!(
+                "The pusher cannot tell which rows of {database} the stream already has. To decide, {}. ",
+                self.review(stream)
+            ),
+            ROWS_EXPIRED => format!(
+                "Rows that the stream lacks have expired in {database}. If they cannot be restored, {}. ",
+                self.review(stream)
+            ),
             "NOT_FOUND" | "DENIED" => format!(
                 "The Writer refuses the pusher, whose {} must be among the stream's appenders and \
                  readers. ",

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use pyramid_protocol::outbox::{COUNTED_ROWS_MAX, PAUSE_CURSOR, is_transient};
+use pyramid_protocol::outbox::{
+    COUNTED_ROWS_MAX, PAUSE_CURSOR, REVIEW_NEEDED, ROWS_EXPIRED, WITHHELD_ROWS_MAX, is_transient,
+};
 use pyramid_protocol::pb::v1::{self as pb, OutboxCause, OutboxState};
 use pyramid_runtime::millis;
 use pyramid_telemetry::commands::Command;
@@ -21,6 +23,8 @@ pub(super) struct Outbox<'a> {
     pub(super) error: (&'a str, OutboxCause),
     /// Whether no Pod is reporting.
     pub(super) has_gone: bool,
+    /// Whether the database was loaded from a dump, and a pusher runs for its original.
+    pub(super) is_copy: bool,
     pub(super) is_paused: bool,
 }
 
@@ -43,6 +47,8 @@ impl Outbox<'_> {
             OutboxState::RowsWaiting
         } else if self.is_paused {
             OutboxState::Paused
+        } else if self.backlog().is_some_and(|it| it.withheld_rows > 0) {
+            OutboxState::RowsWithheld
         } else if self.has_gone {
             OutboxState::NoSender
         } else if self.backlog().is_none() || self.uncounted_place().is_some() {
@@ -55,18 +61,20 @@ impl Outbox<'_> {
     pub(super) fn to_status(&self) -> pb::OutboxStatus {
         let findings = [
             self.error_finding(),
+            self.copy_finding(),
             self.pause_finding(),
             self.sender_finding(),
             self.rows_finding(),
             self.unserved_finding(),
             self.loss_finding(),
+            self.withheld_finding(),
             self.unknown_finding(),
         ];
         let findings = findings.into_iter().flatten();
         let (mut words, advice): (Vec<_>, Vec<_>) =
             findings.map(|it| (it.summary, it.advice)).unzip();
         let state = self.state();
-        if state == OutboxState::Sending {
+        if state == OutboxState::Sending && !self.is_copy {
             words.insert(0, "sending".to_owned());
         }
         let advice: Vec<_> = advice.into_iter().filter(|it| !it.is_empty()).collect();
@@ -134,9 +142,17 @@ impl Outbox<'_> {
 
     fn error_finding(&self) -> Option<Finding> {
         let error = self.error()?;
-        let advice = self.pusher()?.error(error, self.error.1);
+        let advice = self.pusher()?.error(self.stream, error, self.error.1);
         let summary = format!("failing with {error}");
         Some(Finding { summary, advice })
+    }
+
+    fn copy_finding(&self) -> Option<Finding> {
+        let pusher = self.pusher().filter(|_| self.is_copy)?;
+        Some(Finding {
+            summary: "an undetached copy".to_owned(),
+            advice: pusher.copy(),
+        })
     }
 
     fn pause_finding(&self) -> Option<Finding> {
@@ -201,6 +217,20 @@ impl Outbox<'_> {
                  {GUIDE}#deal-with-lost-transactions."
             ),
         })
+    }
+
+    fn withheld_finding(&self) -> Option<Finding> {
+        let summary = match self.backlog()?.withheld_rows {
+            0 => return None,
+            WITHHELD_ROWS_MAX.. => format!("{WITHHELD_ROWS_MAX}+ rows withheld"),
+            rows => format!("{} withheld", count(rows, "row")),
+        };
+        let advice = match self.error() {
+            // The advice for these errors has the same command.
+            Some(REVIEW_NEEDED | ROWS_EXPIRED) => String::new(),
+            Some(_) | None => self.pusher()?.withheld(self.stream),
+        };
+        Some(Finding { summary, advice })
     }
 
     fn unknown_finding(&self) -> Option<Finding> {

@@ -277,3 +277,39 @@ async fn advice_fits_the_host_of_the_pusher() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn copy_speaks_for_its_original_only_once_that_has_stopped() {
+    let it = Fixture::start().await;
+    let copy = |report: pb::ReportOutboxRequest| pb::ReportOutboxRequest {
+        instance: 2,
+        copy_id: 1,
+        is_new_copy: true,
+        ..report
+    };
+    it.create_cursor(DATABASE).await;
+    it.report(idle()).await;
+    let (ticket, _) = it.check(None).await;
+    it.report(copy(flushed(ticket, ""))).await;
+    assert_eq!(it.state(ticket).await, FlushState::Pending);
+
+    it.report(copy(pb::ReportOutboxRequest {
+        error: "SECOND_DATABASE".into(),
+        ..flushed(ticket, "SECOND_DATABASE")
+    }))
+    .await;
+    it.report(flushed(ticket, "")).await;
+    assert_eq!(it.state(ticket).await, FlushState::Done);
+    let waiting = "failing with SECOND_DATABASE, an undetached copy";
+    assert_eq!(it.summaries().await, ["sending", waiting]);
+
+    it.report(pb::ReportOutboxRequest {
+        has_stopped: true,
+        ..idle()
+    })
+    .await;
+    let (ticket, _) = it.check(None).await;
+    it.report(copy(flushed(ticket, ""))).await;
+    assert_eq!(it.state(ticket).await, FlushState::Done);
+    assert_eq!(it.summaries().await, ["sending"]);
+}

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use prost::Message;
 use pyramid_protocol::limits::{CONFIG_PAGE_BYTES_MAX, NAME_BYTES_MAX};
-use pyramid_protocol::outbox::{COUNTED_ROWS_MAX, PAUSE_CURSOR, cursor_name};
+use pyramid_protocol::outbox::{
+    COUNTED_ROWS_MAX, PAUSE_CURSOR, REVIEW_NEEDED, ROWS_EXPIRED, WITHHELD_ROWS_MAX, cursor_name,
+};
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_protocol::pb::v1::{self as pb, OutboxState, Reason};
 use tokio::time::sleep;
 
 use crate::authorization::{TENANT_A, TENANT_B, permissions};
-use crate::harness::{Session, Tenant, TenantConnector, Writer, refusal};
+use crate::harness::{Session, Tenant, TenantConnector, Writer, append, refusal};
 use crate::machine::Machine;
 
 const STREAM: &str = "a/orders";
@@ -73,7 +75,7 @@ fn backlog(unsent_rows: u64, oldest_age_ms: u64) -> pb::ReportOutboxRequest {
         backlog: Some(pb::OutboxBacklog {
             unsent_rows,
             oldest_age_ms,
-            lost_transactions: 0,
+            ..Default::default()
         }),
         ..Default::default()
     }
@@ -303,11 +305,11 @@ async fn error_of_a_pod_ends_when_it_is_replaced() {
 async fn idle_original_does_not_hide_a_stuck_copy() {
     let (_machine, writer, tenants) = start().await;
     let shop = tenants.tenant(TENANT_A);
-    let failing = "failing with CURSOR_UNKNOWN, 5 rows waiting for 10s";
+    let failing = "failing with REVIEW_NEEDED, 5 rows waiting for 10s";
     for (age_ms, expected) in [(9_999, "sending"), (10_000, failing)] {
         let copy = pb::ReportOutboxRequest {
             instance: 2,
-            error: "CURSOR_UNKNOWN".into(),
+            error: REVIEW_NEEDED.into(),
             ..backlog(5, age_ms)
         };
         report(&shop, copy).await;
@@ -405,5 +407,133 @@ async fn long_reports_cannot_overflow_a_page_of_the_operator() {
         request.after = page.next;
     }
     assert_eq!((lens.len(), lens.iter().sum()), (2, 70));
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn watermark_is_stored_with_records_and_is_no_outbox() {
+    const WATERMARK: &str = "outbox-sent-a/billing:a/carts";
+    let (machine, writer, tenants) = start().await;
+    let [first, second, guest] = [TENANT_A, OTHER_ACCOUNT, TENANT_B].map(|it| tenants.tenant(it));
+    let send = async |tenant: &Tenant, database: &str, base: &str, next: &str| {
+        let request = pb::AppendRequest {
+            cursor: Some(pb::CursorUpdate {
+                name: cursor_name(database),
+                base: base.into(),
+                next: next.into(),
+                others: [(WATERMARK.to_owned(), next.to_owned())].into(),
+            }),
+            ..append(STREAM, &["row"])
+        };
+        let mut session = Session::open(&mut tenant.calls.clone()).await;
+        let response = session.append(request).await;
+        response.map(drop).map_err(|it| it.reason())
+    };
+    send(&first, DATABASE, "", "1").await.unwrap();
+    send(&second, DATABASE, "1", "2").await.unwrap();
+    let stale = send(&first, DATABASE, "1", "3").await;
+    assert_eq!(stale, Err(Reason::WrongCursor));
+    let foreign = send(&guest, &DATABASE.replace('1', "2"), "", "4").await;
+    assert_eq!(foreign, Err(Reason::Denied));
+    move_cursor(&first, WATERMARK, "2", "2").await.unwrap();
+    writer.stop().await;
+
+    let writer = machine.start(&[]).await;
+    let info = writer.info(STREAM).await;
+    assert_eq!((info.next_offset, info.cursor_count), (2, 2));
+    let cursors: Vec<_> = info.outboxes.into_iter().map(|it| it.cursor).collect();
+    assert_eq!(cursors, [cursor_name(DATABASE)]);
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn withheld_rows_are_shown_with_their_command() {
+    use OutboxState::{Failing, LostTransactions, RowsWithheld};
+    let (_machine, writer, tenants) = start().await;
+    let shop = tenants.tenant(TENANT_A);
+    // The cursor of a deleted database must not hide the rows of its successor.
+    let deleted = cursor_name(&DATABASE.replace('1', "2"));
+    move_cursor(&shop, &deleted, "", "1").await.unwrap();
+    for (error, lost_transactions, withheld_rows, state, summary) in [
+        ("", 0, 1, RowsWithheld, "1 row withheld"),
+        (
+            "",
+            0,
+            WITHHELD_ROWS_MAX,
+            RowsWithheld,
+            "1000+ rows withheld",
+        ),
+        (
+            "",
+            2,
+            12,
+            LostTransactions,
+            "2 lost transactions, 12 rows withheld",
+        ),
+        (
+            REVIEW_NEEDED,
+            0,
+            3,
+            Failing,
+            "failing with REVIEW_NEEDED, 3 rows withheld",
+        ),
+        (ROWS_EXPIRED, 0, 0, Failing, "failing with ROWS_EXPIRED"),
+    ] {
+        let request = pb::ReportOutboxRequest {
+            error: error.into(),
+            backlog: Some(pb::OutboxBacklog {
+                lost_transactions,
+                withheld_rows,
+                ..Default::default()
+            }),
+            ..backlog(0, 0)
+        };
+        report(&shop, request).await;
+        let outbox = statuses(&shop).await.outboxes.remove(0);
+        assert_eq!((outbox.state(), outbox.summary.as_str()), (state, summary));
+        let offers = outbox.message.matches("`pyramid outbox review a/orders");
+        assert_eq!(offers.count(), 1, "{}", outbox.message);
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_waits_for_each_pusher_of_its_original() {
+    let (_machine, mut writer, tenants) = start().await;
+    let appenders = permissions(&[TENANT_A], &[TENANT_A], &[]);
+    writer.put_permissions("a/refunds", appenders).await;
+    let [shop, guest] = [TENANT_A, TENANT_B].map(|it| tenants.tenant(it));
+    let ask = async |tenant: &Tenant| {
+        let request = pb::ReportOutboxRequest {
+            instance: 9,
+            copy_id: 1,
+            is_new_copy: true,
+            ..backlog(0, 0)
+        };
+        let response = tenant.calls.clone().report_outbox(request).await;
+        response.unwrap().into_inner().has_original
+    };
+    let original = |instance, has_stopped| pb::ReportOutboxRequest {
+        stream: "a/refunds".into(),
+        instance,
+        has_stopped,
+        ..backlog(0, 0)
+    };
+    assert_eq!(ask(&shop).await, None);
+    sleep(Duration::from_secs(7)).await;
+    assert_eq!(ask(&shop).await, Some(false));
+
+    report(&shop, original(1, false)).await;
+    report(&shop, original(2, false)).await;
+    assert_eq!(ask(&guest).await, Some(false));
+    report(&shop, original(1, true)).await;
+    assert_eq!(ask(&shop).await, Some(true));
+    report(&shop, original(2, true)).await;
+    assert_eq!(ask(&shop).await, Some(false));
+
+    report(&shop, original(3, false)).await;
+    assert_eq!(ask(&shop).await, Some(true));
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(ask(&shop).await, Some(false));
     writer.stop().await;
 }

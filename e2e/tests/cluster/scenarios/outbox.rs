@@ -40,7 +40,7 @@ pub(crate) async fn faults_are_visible_and_undo_no_deploy(cluster: &Cluster) -> 
     for secret in database.create_app_role("shop-db").await? {
         shop.apply(&secret.to_string()).await?;
     }
-    let grants: String = outbox_guide_lines("GRANT ").collect();
+    let grants: String = outbox_guide_lines("SELECT pyramid_grant(").collect();
     database.query(&grants).await?;
     shop.kubectl(&["create", "serviceaccount", "checkout"])
         .await?;

@@ -161,7 +161,7 @@ impl<'a> Regions<'a> {
         let backend = Shop::new(west, "backend").await?;
         let database = Database::start(&backend, &programs, SCHEMA).await?;
         let secrets = database.create_app_role(DATABASE_NAME).await?;
-        let grants: String = outbox_guide_lines("GRANT ").collect();
+        let grants: String = outbox_guide_lines("SELECT pyramid_grant(").collect();
         database
             .query(&format!("{grants} GRANT SELECT, UPDATE ON shop TO app"))
             .await?;

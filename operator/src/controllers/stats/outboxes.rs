@@ -84,6 +84,7 @@ fn describe(outbox: &OutboxSummary) -> OutboxView {
         OutboxState::LostTransactions => (False, reasons::LOST_TRANSACTIONS),
         OutboxState::RowsWaiting => (False, reasons::ROWS_WAITING),
         OutboxState::Paused => (False, reasons::PAUSED),
+        OutboxState::RowsWithheld => (False, reasons::ROWS_WITHHELD),
         OutboxState::NoSender => (Unknown, reasons::NO_PUSHERS),
         OutboxState::RowsUnknown | OutboxState::Unspecified => (Unknown, reasons::ROWS_UNKNOWN),
         OutboxState::Sending => (True, reasons::AS_EXPECTED),

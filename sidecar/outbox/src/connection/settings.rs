@@ -13,7 +13,7 @@ pub(super) const CA_ADVICE: &str = "put the database's CA into the key ca.crt of
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Where the URL of the database comes from.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Source {
     /// The URL itself.
     Url(String),

@@ -73,16 +73,30 @@ fn allow_call(schema: &str, stream: &str, target: &str) -> String {
     format!("SELECT {schema}.pyramid_outbox_allow({stream}, {target});")
 }
 
+fn detach_call(schema: &str) -> String {
+    format!("SELECT {schema}.pyramid_outbox_detach();")
+}
+
+/// Returns the problem of a copy whose original still has a pusher.
+pub(crate) fn original_is_sending(schema: &str) -> Problem {
+    let message = "this database is a copy, and a pusher of its original is still running, so this \
+         database sends nothing; to use both, run command 1 in the copy as the tables' owner, which \
+         withholds its unsent rows; if the copy replaces the original, stop the original's pushers";
+    Problem::new(SECOND_DATABASE, message).with_commands([detach_call(schema)])
+}
+
+fn rename_call(schema: &str, old_name: &str, new_name: &str) -> String {
+    let [old_name, new_name] = [old_name, new_name].map(statement::literal);
+    format!("SELECT {schema}.pyramid_outbox_rename({old_name}, {new_name});")
+}
+
 pub(super) fn parse_successor(
     row: &SimpleQueryRow,
     schema: &str,
     stream: &str,
     target: &str,
 ) -> Result<Successor, Problem> {
-    let detach_or_allow = || {
-        let detach = format!("SELECT {schema}.pyramid_outbox_detach();");
-        [detach, allow_call(schema, stream, target)]
-    };
+    let detach_or_allow = || [detach_call(schema), allow_call(schema, stream, target)];
     let text = |column| required::<String>(row, column);
     match text("outcome")?.as_str() {
         "batch" => Ok(Successor::Batch(PendingBatch {
@@ -105,26 +119,28 @@ pub(super) fn parse_successor(
         "vanished" => Ok(Successor::CursorVanished {
             first: text("base_name")?,
         }),
+        "stopped" => Ok(Successor::Stopped),
         "other_identity" => Ok(Successor::OtherIdentity),
         "other_target" => Err(Problem::new(
             DESTINATION_CHANGED,
             "this outbox has sent to another stream, or to another Writer; if this database is a \
-             copy, run command 1 as the tables' owner, which deletes its unsent rows; if it is the \
+             copy, run command 1 as the tables' owner, which withholds its unsent rows; if it is the \
              original, and should send to this stream, run command 2",
         )
         .with_commands(detach_or_allow())),
         "other_stream" => Err(Problem::new(
             DESTINATION_CHANGED,
             format!(
-                "the cursor belongs to the stream \"{}\"; if this stream replaces it, rename it in \
-                 pyramid_outbox_batches and then in pyramid_outbox, and otherwise remove the cursor",
+                "the cursor belongs to the stream \"{}\"; if this stream replaces it, run command 1, \
+                 and otherwise remove the cursor",
                 text("other_stream")?
             ),
-        )),
+        )
+        .with_commands([rename_call(schema, &text("other_stream")?, stream)])),
         "older_server" => Err(Problem::new(
             SECOND_DATABASE,
             "an older database with the same identity is also sending, so this database has \
-             stopped; if it is a copy, run command 1 as the tables' owner, which deletes its unsent \
+             stopped; if it is a copy, run command 1 as the tables' owner, which withholds its unsent \
              rows; if it is the original or the new primary, stop the other database, and run \
              command 2",
         )
@@ -158,6 +174,7 @@ pub(super) fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStr
             rows,
             oldest_age: Duration::from_millis(required(row, "oldest_age_ms")?),
             lost_transactions: required(row, "lost_rows")?,
+            withheld_rows: required(row, "withheld_rows")?,
         }),
         None => None,
     };
@@ -182,6 +199,7 @@ pub(super) fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStr
             has_waiting_rows: flag(row, "has_waiting")?,
             needs_bound: flag(row, "needs_bound")?,
             needs_expiry: flag(row, "needs_expiry")?,
+            is_stopped: flag(row, "is_stopped")?,
         },
         backlog,
         warning,
@@ -202,6 +220,7 @@ pub(super) fn parse_row(row: &tokio_postgres::Row) -> Result<Row, tokio_postgres
     Ok(Row {
         mark: row.try_get("mark")?,
         time_ms: row.try_get("time_ms")?,
+        cause: row.try_get("cause")?,
         record: Record {
             key: Bytes::copy_from_slice(row.try_get("key")?),
             value: Bytes::copy_from_slice(row.try_get("value")?),
@@ -217,6 +236,7 @@ pub(super) fn parse_line(line: &str) -> Option<Row> {
     let mark = fields.next()?.to_owned();
     let time_ms = fields.next()?.parse().ok()?;
     let mut fields = fields.map(|it| hex::decode(it).ok());
+    let cause = String::from_utf8(fields.next()??).ok()?;
     let mut record = Record {
         key: fields.next()??.into(),
         value: fields.next()??.into(),
@@ -232,6 +252,7 @@ pub(super) fn parse_line(line: &str) -> Option<Row> {
         mark,
         time_ms,
         record,
+        cause: Some(cause).filter(|it| !it.is_empty()),
     })
 }
 
@@ -241,7 +262,7 @@ mod tests {
 
     #[test]
     fn line_may_have_empty_fields() {
-        let row = parse_line("mark -5  00ff c3a9 ").unwrap();
+        let row = parse_line("mark -5   00ff c3a9 ").unwrap();
         let header = Header {
             name: "é".to_owned(),
             value: Bytes::new(),
@@ -257,10 +278,10 @@ mod tests {
         );
         for line in [
             "",
-            "mark 5 61",
-            "mark 5 61 6",
-            "mark 5 61 62 63",
-            "mark 5 61 62 ff 63",
+            "mark 5  61",
+            "mark 5  61 6",
+            "mark 5  61 62 63",
+            "mark 5  61 62 ff 63",
         ] {
             assert!(parse_line(line).is_none(), "{line}");
         }

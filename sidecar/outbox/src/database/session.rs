@@ -17,7 +17,7 @@ use crate::problem::Problem;
 const SCHEMA_TTL: Duration = Duration::from_secs(20);
 
 /// The statement at the start of each message.
-const PREAMBLE: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;";
+pub(super) const PREAMBLE: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;";
 
 /// The SQLSTATE of `pyramid_outbox_refuse_identity`.
 const IDENTITY_MISSING_CODE: &str = "PY001";

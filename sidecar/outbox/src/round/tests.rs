@@ -364,6 +364,7 @@ impl Model {
             return None;
         }
         let row = |mark: String| Row {
+            cause: None,
             time_ms: 0,
             record: Record {
                 value: mark.clone().into(),
@@ -542,7 +543,7 @@ fn search_reads_at_most_four_times_what_was_lost() {
 
 #[test]
 fn search_fails_only_if_a_needed_record_is_gone() {
-    for (gone, expected) in [(1, Ok(())), (2, Err(CURSOR_UNKNOWN))] {
+    for (gone, expected) in [(1, Ok(())), (2, Err(REVIEW_NEEDED))] {
         for is_erased in [false, true] {
             let mut model = Model::new();
             model.send(2);
@@ -600,9 +601,9 @@ fn stream_is_not_read_if_that_cannot_help() {
     for (cursor, may_search, reason) in [
         (String::new(), true, "ROWS_EXPIRED"),
         (name(4), true, "ROWS_EXPIRED"),
-        (name(5), true, CURSOR_UNKNOWN),
-        ("1200".to_owned(), true, CURSOR_UNKNOWN),
-        (name(6), false, CURSOR_UNKNOWN),
+        (name(5), true, REVIEW_NEEDED),
+        ("1200".to_owned(), true, REVIEW_NEEDED),
+        (name(6), false, REVIEW_NEEDED),
     ] {
         let mut round = Round::new(may_search);
         let mut action = Action::ReadCursor;

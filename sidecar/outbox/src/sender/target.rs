@@ -1,5 +1,6 @@
 //! [`Target`]: reads and moves the outbox's cursor in one stream.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,12 +11,13 @@ use pyramid_protocol::pb::v1::{self as pb, Reason};
 use tokio::time::Instant;
 
 use crate::cursors::{self, Pause};
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemLog};
 use crate::round::Event;
 use crate::shared::Route;
+use crate::watermark::Watermarks;
 
 /// The age at which the stream's cursors are read again, which reveals a pause or a recovery.
-const POSITION_TTL: Duration = Duration::from_secs(1);
+pub(crate) const POSITION_TTL: Duration = Duration::from_secs(1);
 /// An append session lasts this long after a batch, so an idle stream has no call open.
 const SESSION_TTL: Duration = Duration::from_millis(100);
 
@@ -28,16 +30,16 @@ pub(super) enum Position {
 }
 
 /// The identity of the stream that currently has the name, and the Writer's epoch.
-#[derive(Clone, Debug, Default)]
-pub(super) struct History {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct History {
     /// `CLUSTER_ID/STREAM_ID`, which no recovery changes.
-    pub(super) target: String,
-    pub(super) epoch: u64,
+    pub(crate) target: String,
+    pub(crate) epoch: u64,
     stream_id: u64,
 }
 
 impl History {
-    fn new(info: &pb::StreamInfo) -> Self {
+    pub(crate) fn new(info: &pb::StreamInfo) -> Self {
         let digits = info.cluster_id.iter().map(|byte| format!("{byte:02x}"));
         Self {
             target: format!("{}/{}", digits.collect::<Vec<_>>().concat(), info.stream_id),
@@ -63,7 +65,10 @@ pub(super) struct Target {
     /// The last known value of the cursor, which stays during a pause or an outage.
     last_value: Option<String>,
     history: History,
+    /// The watermarks as of the listed position.
+    watermarks: Watermarks,
     pause: Pause,
+    refusals: ProblemLog,
     /// The append session, and the time of its last use.
     session: Option<(AppendSession, Instant)>,
 }
@@ -84,6 +89,10 @@ impl Target {
     /// Returns the history that was read right before the position of the current round.
     pub(super) fn history(&self) -> History {
         self.history.clone()
+    }
+
+    pub(super) fn watermarks(&self) -> &Watermarks {
+        &self.watermarks
     }
 
     pub(super) fn last_value(&self) -> Option<&str> {
@@ -144,6 +153,7 @@ impl Target {
             }
             has_history = true;
         };
+        self.watermarks = Watermarks::new(&listed);
         let value = cursors::value_of(&listed, &self.cursor_name);
         self.last_value = (!self.cursor_name.is_empty()).then(|| value.clone());
         let position = match self.pause {
@@ -190,20 +200,38 @@ impl Target {
         self.append_if(route, check, Bytes::new()).await.map(drop)
     }
 
-    /// Appends the records, if any, and moves the cursor from `base` to `next`.
+    /// Appends the records, if any, moves the cursor from `base` to `next`, and stores the watermarks.
     pub(super) async fn move_cursor(
         &mut self,
         route: &Route,
         base: String,
         next: String,
         records: Bytes,
+        watermarks: BTreeMap<String, String>,
     ) -> Result<Event, Problem> {
         let is_new = base.is_empty();
         if is_new {
             remove_old_cursor(route).await?;
         }
-        let update = cursor_update(&self.cursor_name, base, next.clone());
-        let result = self.append_if(route, update, records).await;
+        let mut update = cursor_update(&self.cursor_name, base, next.clone());
+        update.others.clone_from(&watermarks);
+        let mut result = self.append_if(route, update.clone(), records.clone()).await;
+        // A Writer may be one release older than its pushers, as after a rollback.
+        if result
+            .as_ref()
+            .is_err_and(|it| it.reason == Reason::Invalid.as_str_name())
+            && !watermarks.is_empty()
+        {
+            update.others.clear();
+            result = self.append_if(route, update, records).await;
+            if result.is_ok() && self.refusals.admit("watermarks") {
+                let stream = route.stream.as_str();
+                tracing::warn!(
+                    stream,
+                    "the Writer is too old for watermarks, so a replay would publish these rows again"
+                );
+            }
+        }
         if result != Ok(true) {
             // The append was refused, or its outcome is unknown. Expire the listing, so that the
             // next turn reads the cursor again.
@@ -217,6 +245,7 @@ impl Target {
             let cursor = self.cursor_name.as_str();
             tracing::info!(stream, cursor, "the outbox has a new cursor");
         }
+        self.watermarks.extend(watermarks);
         self.last_value = Some(next.clone());
         if let Some(listing) = &mut self.listing {
             listing.position = Position::At(next);
@@ -265,13 +294,18 @@ impl Target {
 /// Removes the cursor of an old identity if the stream has too many cursors.
 async fn remove_old_cursor(route: &Route) -> Result<(), Problem> {
     let listed = route.client.list_cursors(&route.stream).await?;
-    for cursor in cursors::removable(&listed) {
-        let request = pb::ChangeCursorsRequest {
+    let remove = |cursor: &pb::Cursor| {
+        route.client.change_cursors(pb::ChangeCursorsRequest {
             stream: route.stream.clone(),
             change: Some(Change::Remove(cursor.name.clone())),
-        };
+        })
+    };
+    for cursor in cursors::removable(&listed) {
         // The Writer refuses to remove a cursor of another owner, so try each candidate.
-        if route.client.change_cursors(request).await.is_ok() {
+        if remove(cursor).await.is_ok() {
+            for watermark in cursors::watermarks_of(&listed, &cursor.name) {
+                remove(watermark).await.ok();
+            }
             let stream = route.stream.as_str();
             let value = cursor.value.as_str();
             let cursor = cursor.name.as_str();
@@ -301,7 +335,7 @@ fn cursor_update(name: &str, base: String, next: String) -> pb::CursorUpdate {
     }
 }
 
-pub(super) async fn get_stream(route: &Route) -> Result<pb::StreamInfo, Problem> {
+pub(crate) async fn get_stream(route: &Route) -> Result<pb::StreamInfo, Problem> {
     let stream = route.stream.clone();
     let info = route.client.get_stream(pb::GetStreamRequest { stream });
     Ok(info.await?)

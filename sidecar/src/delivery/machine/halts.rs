@@ -25,7 +25,14 @@ use crate::status::{FailedPush, RetryCause};
 impl Delivery {
     /// Halts the delivery, or replaces its halt.
     pub(super) fn enter_halt(&mut self, halt: Halt) {
-        if self.halt().is_none_or(|it| it.reason != halt.reason) {
+        // After a rename into a copy, the review moves the position, so nobody has to act.
+        let name = self.key.cursor.stream.as_str();
+        let place = self.stored().zip(halt.context.stream);
+        let ends_by_itself = matches!(halt.reason, HaltReason::StreamRecreated { .. })
+            && place.is_some_and(|(stored, stream)| {
+                moves::target_after_rename(stored, name, stream, &self.origins).is_some()
+            });
+        if !ends_by_itself && self.halt().is_none_or(|it| it.reason != halt.reason) {
             // The shards of a stream halt together, except on a record.
             let is_shared =
                 self.is_sharded() && !matches!(halt.reason, HaltReason::Rejected { .. });

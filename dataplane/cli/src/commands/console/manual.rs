@@ -18,6 +18,7 @@ const PAGES: &[(&str, &str)] = pages![
     "docs/guides/change-a-database.md",
     "docs/guides/fail-over-to-another-region.md",
     "docs/guides/fix-a-halted-subscription.md",
+    "docs/guides/fix-the-outbox.md",
     "docs/guides/outbox.md",
     "docs/guides/scale-a-consumer.md",
     "docs/guides/something-is-lost.md",

@@ -86,6 +86,20 @@ fn indexed_values<T: Clone + Send + Sync + 'static>(
     indices.zip(values.cloned().map(wrap)).collect()
 }
 
+/// Returns the streams and the database of an outbox, so that they mean the same in any directory.
+pub(super) fn describe(config: &Config) -> (Vec<String>, Source) {
+    let source = match &config.source {
+        Source::Directory(path) => {
+            Source::Directory(std::path::absolute(path).unwrap_or_else(|_| path.clone()))
+        }
+        url @ Source::Url(_) => url.clone(),
+    };
+    (
+        config.streams.iter().map(ToString::to_string).collect(),
+        source,
+    )
+}
+
 impl OutboxArgs {
     /// Returns one outbox for each database. A database that is given twice gets both lists of streams.
     pub(super) fn to_configs(&self) -> anyhow::Result<Vec<Config>> {

@@ -25,7 +25,7 @@ pub(super) struct PlanArgs {
     /// `http://HOST:PORT/PATH`. Can be repeated, also for one stream. The stream is created if it
     /// does not exist, and so is that of --park-to, which applies to all other streams. The
     /// subscription is named NAME, by default dev-STREAM, so a second one of a stream needs a NAME.
-    /// The application stores its position under that name, and starts again if it changes. A start
+    /// The application stores its position under that name, so rename the position with it. A start
     /// without the flag deletes the subscription, unless it has skips or is paused.
     #[arg(long, value_name = "[NAME:]STREAM=TARGET", value_parser = parse_subscribe)]
     subscribe: Vec<SubscribeFlag>,

@@ -10,7 +10,7 @@ use pyramid_protocol::{Offset, Position, StreamName};
 use crate::connection::{
     AccessMethod, ChunkArgs, DISCONNECT_TIMEOUT, WriterTarget, explain, get_stream, read_error,
 };
-use crate::export_file::{ExportPrinter, LOST_CURSORS};
+use crate::export_file::{ExportPrinter, History, LOST_CURSORS};
 use crate::output::{Output, print_notice};
 
 pub(super) async fn export(
@@ -42,7 +42,9 @@ pub(super) async fn export(
         ..Options::from_position(name.clone(), start)
     };
     let mut reader = Reader::new(client, options);
-    let mut printer = ExportPrinter::start(name.as_str(), info.stream_id, first..next, output)?;
+    let history = History::Epoch(info.epoch);
+    let mut printer =
+        ExportPrinter::start(name.as_str(), info.stream_id, history, first..next, output)?;
     while !printer.has_all_records() {
         let event = reader.next().await.context("the read ended early")?;
         if let ReadEvent::Batches(read) = event.map_err(|error| read_error(&name, access, error))? {

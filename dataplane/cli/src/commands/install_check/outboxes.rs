@@ -77,13 +77,15 @@ fn condition(stream: &Stream) -> Option<&Condition> {
     find(&stream.status.as_ref()?.conditions, types::OUTBOX_SENDING)
 }
 
-/// Only a known fault fails the check, because a pause and a Deployment that is scaled to zero can be
-/// intended.
+/// Only a known fault fails the check, because a pause, a replay and a Deployment that is scaled to zero
+/// can be intended.
 fn of_condition(stream: &Stream) -> Option<CheckFinding> {
     let sending = condition(stream)?;
+    let may_be_intended =
+        [reasons::PAUSED, reasons::ROWS_WITHHELD].contains(&sending.reason.as_str());
     let state = match sending.status.as_str() {
         "True" => return None,
-        "False" if sending.reason != reasons::PAUSED => CheckStatus::Failed,
+        "False" if !may_be_intended => CheckStatus::Failed,
         _ => CheckStatus::Info,
     };
     let namespace = stream.namespace().unwrap_or_default();
@@ -169,6 +171,7 @@ mod tests {
             ("False/RowsWaiting", Some(CheckStatus::Failed)),
             ("False/LostTransactions", Some(CheckStatus::Failed)),
             ("False/Paused", Some(CheckStatus::Info)),
+            ("False/RowsWithheld", Some(CheckStatus::Info)),
             ("Unknown/NoPushers", Some(CheckStatus::Info)),
             ("Unknown/RowsUnknown", Some(CheckStatus::Info)),
         ] {

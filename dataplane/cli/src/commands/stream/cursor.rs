@@ -8,7 +8,7 @@ use clap::builder::NonEmptyStringValueParser;
 use pyramid_client::Client;
 use pyramid_protocol::StreamName;
 use pyramid_protocol::cursor::{validate_name, validate_value, without_shard};
-use pyramid_protocol::outbox::{PAUSE_CURSOR, is_outbox_cursor};
+use pyramid_protocol::outbox::{PAUSE_CURSOR, is_outbox_cursor, is_watermark};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use serde::Deserialize;
@@ -359,6 +359,8 @@ async fn remove(args: RemoveArgs, backend: Backend, output: &mut Output) -> anyh
     if !yes {
         let effect = if name == PAUSE_CURSOR {
             "its outboxes send again"
+        } else if is_watermark(&name) {
+            "a replay of its subscription publishes the same rows again"
         } else if is_outbox_cursor(&name) {
             "its outbox stops if that database still exists"
         } else if without_shard(&name) == name {
@@ -405,7 +407,7 @@ async fn allow_new(args: AllowArgs, backend: Backend, output: &mut Output) -> an
 }
 
 /// Lists and changes the cursors of one stream that exists.
-struct CursorClient {
+pub(crate) struct CursorClient {
     /// The name of the stream on its Writer.
     name: StreamName,
     has_lost_cursors: bool,
@@ -430,7 +432,7 @@ impl CursorClient {
         }
     }
 
-    async fn admin(target: &WriterTarget, name: StreamName) -> anyhow::Result<Self> {
+    pub(crate) async fn admin(target: &WriterTarget, name: StreamName) -> anyhow::Result<Self> {
         let mut admin = target.admin().await?;
         let found = admin
             .stream_config(&name)
@@ -446,7 +448,7 @@ impl CursorClient {
         })
     }
 
-    async fn writer(target: &WriterTarget, name: StreamName) -> anyhow::Result<Self> {
+    pub(crate) async fn writer(target: &WriterTarget, name: StreamName) -> anyhow::Result<Self> {
         let access = target.access();
         let client = target.client().await?;
         let has_lost_cursors = get_stream(&client, &name, access).await?.has_lost_cursors;
@@ -481,7 +483,7 @@ impl CursorClient {
     }
 
     /// Returns the number of cursors that were set or removed.
-    async fn change(&mut self, change: Change) -> anyhow::Result<u64> {
+    pub(crate) async fn change(&mut self, change: Change) -> anyhow::Result<u64> {
         let request = pb::ChangeCursorsRequest {
             stream: self.name.to_string(),
             change: Some(change),

@@ -66,6 +66,7 @@ pub(crate) fn outbox_severity(state: OutboxState) -> Severity {
     match state {
         OutboxState::Failing | OutboxState::LostTransactions | OutboxState::RowsWaiting => Error,
         OutboxState::Paused
+        | OutboxState::RowsWithheld
         | OutboxState::NoSender
         | OutboxState::RowsUnknown
         | OutboxState::Sending
@@ -88,6 +89,7 @@ pub(crate) fn outbox_json(outbox: &pb::OutboxStatus) -> Value {
         "unsent_rows": outbox.backlog.map(|it| it.unsent_rows),
         "oldest_age_ms": outbox.backlog.map(|it| it.oldest_age_ms),
         "lost_transactions": outbox.backlog.map(|it| it.lost_transactions),
+        "withheld_rows": outbox.backlog.map(|it| it.withheld_rows),
     })
 }
 

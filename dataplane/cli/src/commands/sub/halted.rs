@@ -104,7 +104,7 @@ pub(super) async fn run(
     if !args.moves {
         return output.advise(table(&listed, chosen.len()), &listed);
     }
-    let reason = require_reason(args.reason).await?;
+    let reason = moves::unique_reason(&require_reason(args.reason).await?);
 
     let mut plans: Vec<_> = chosen.iter().map(|it| MovePlan::new(it, &reason)).collect();
     let count = plans.iter().filter(|it| !it.moves.is_empty()).count();

@@ -3,9 +3,8 @@
 use anyhow::{anyhow, bail, ensure};
 use bytes::Bytes;
 use pyramid_protocol::key;
-use pyramid_protocol::limits::{SKIP_REASON_BYTES_MAX, SKIPS_MAX};
+use pyramid_protocol::limits::SKIPS_MAX;
 use pyramid_protocol::pb::v1::{self as pb, PushState};
-use pyramid_runtime::text::truncate;
 use pyramid_telemetry::commands::Command;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -369,23 +368,6 @@ impl Skip {
             && (self.key.is_empty() || self.key == other.key)
             && self.contains(other.at)
             && other.end() <= self.end()
-    }
-
-    /// Returns this move as one that differs from all `stored` ones. A pusher makes a move only when it
-    /// sees the move arrive, so a repeated one needs another reason.
-    pub(super) fn distinct_from(mut self, stored: &[Self]) -> Self {
-        const MARK: &str = " (repeated)";
-        let is_same = |it: &Self| it.covers(&self) && it.reason == self.reason;
-        if stored.iter().any(is_same) {
-            self.reason = match self.reason.strip_suffix(MARK).filter(|it| !it.is_empty()) {
-                Some(plain) => plain.to_owned(),
-                None => {
-                    let kept = truncate(&self.reason, SKIP_REASON_BYTES_MAX - MARK.len());
-                    format!("{kept}{MARK}")
-                }
-            };
-        }
-        self
     }
 
     /// Returns whether this skip leaves out all the records that `other` would park.

@@ -4,6 +4,9 @@
 
 use std::time::Duration;
 
+use pyramid_protocol::limits::SKIP_REASON_BYTES_MAX;
+use pyramid_runtime::text::truncate;
+use pyramid_runtime::{Entropy, SystemEntropy};
 use tokio::time::{Instant, sleep};
 
 use super::client::SubscriptionClient;
@@ -14,6 +17,14 @@ use super::status::STREAM_ROWS_MAX;
 pub(super) const MOVE_WAIT_MAX: Duration = Duration::from_mins(1);
 
 pub(super) const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the reason for the moves of one command. A pusher makes only a move that it has not seen
+/// before, so a repeated command needs another reason.
+pub(super) fn unique_reason(reason: &str) -> String {
+    let mark = format!(" (move {:08x})", SystemEntropy.u64() >> 32);
+    let kept = truncate(reason, SKIP_REASON_BYTES_MAX - mark.len());
+    format!("{kept}{mark}")
+}
 
 /// How far a move has come.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,9 +69,8 @@ impl MovePlan {
         }
         // A stored move may be older than the halt, so a pending one replaces it.
         let mut pending = Vec::new();
-        for (skip, state) in &mut self.moves {
+        for (skip, state) in &self.moves {
             if matches!(state, MoveState::Pending(_)) {
-                *skip = skip.clone().distinct_from(&status.skips);
                 pending.push(skip.clone());
             }
         }
@@ -244,8 +254,12 @@ pub(super) mod tests {
     #[test]
     fn repeated_move_replaces_the_stored_one() {
         let mut status = diverged(1);
-        for reason in ["failover", "failover (repeated)", "failover"] {
-            step(&mut MovePlan::new(&status, "failover"), &mut status);
+        let long = "r".repeat(SKIP_REASON_BYTES_MAX);
+        let unique = [unique_reason(&long), unique_reason(&long)];
+        assert_ne!(unique[0], unique[1]);
+        for reason in &unique {
+            assert_eq!(reason.len(), SKIP_REASON_BYTES_MAX);
+            step(&mut MovePlan::new(&status, reason), &mut status);
             let reasons: Vec<_> = status.skips.iter().map(|it| &it.reason).collect();
             assert_eq!(reasons, [reason]);
         }

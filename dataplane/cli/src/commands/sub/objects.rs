@@ -171,6 +171,7 @@ fn to_stopped_outbox(stream: &Stream) -> Option<StoppedOutbox> {
             reasons::LOST_TRANSACTIONS => OutboxState::LostTransactions,
             reasons::ROWS_WAITING => OutboxState::RowsWaiting,
             reasons::PAUSED => OutboxState::Paused,
+            reasons::ROWS_WITHHELD => OutboxState::RowsWithheld,
             reasons::NO_PUSHERS => OutboxState::NoSender,
             _ => OutboxState::RowsUnknown,
         },

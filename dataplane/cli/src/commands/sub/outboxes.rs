@@ -23,7 +23,7 @@ pub(super) fn assign(subscriptions: &mut [Subscription], stopped: Vec<StoppedOut
     for subscription in subscriptions {
         let names = subscription.stream_names.iter();
         let mut own: Vec<_> = names.filter_map(|it| by_stream.get(it).cloned()).collect();
-        own.sort_by_key(|it| it.state);
+        own.sort_by_key(|it| it.state.rank());
         subscription.stopped_outboxes = own;
     }
 }
@@ -67,7 +67,10 @@ pub(super) fn problems(outboxes: &[StoppedOutbox]) -> impl Iterator<Item = Probl
         let problem = Problem::new(outbox_severity(it.state), title, "").with_causes([&it.message]);
         let mut problem = problem.with_commands_about(&it.stream);
         // Removing an outbox's own cursor is right only if its database is gone, so it gets no button.
-        (problem.commands).retain(|words| words.iter().any(|it| it == PAUSE_CURSOR));
+        problem.commands.retain(|words| {
+            words.iter().any(|it| it == PAUSE_CURSOR)
+                || words.windows(2).any(|it| it == ["outbox", "review"])
+        });
         problem
     })
 }
@@ -103,5 +106,22 @@ mod tests {
         assert_eq!(headline(own), "; outbox of b (and of 1 more stream): why");
         let offered: Vec<_> = problems(own).map(|it| it.commands.len()).collect();
         assert_eq!(offered, [0, 1]);
+    }
+
+    #[test]
+    fn withheld_rows_come_before_a_missing_sender_and_offer_their_review() {
+        let mut all = [Subscription {
+            stream_names: ["a", "b"].map(str::to_owned).into(),
+            ..Subscription::default()
+        }];
+        let withheld = StoppedOutbox {
+            message: "run `pyramid outbox review b`".to_owned(),
+            ..outbox("b", OutboxState::RowsWithheld, "")
+        };
+        let silent = outbox("a", OutboxState::NoSender, "outbox-1");
+        assign(&mut all, vec![silent, withheld]);
+        let own = &all[0].stopped_outboxes;
+        let offered: Vec<_> = problems(own).map(|it| it.commands.len()).collect();
+        assert_eq!(offered, [1, 0]);
     }
 }

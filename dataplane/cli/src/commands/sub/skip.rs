@@ -22,7 +22,7 @@ use self::checks::{
 use super::client::SubscriptionClient;
 use super::manage::next_steps;
 use super::model::{Change, Skip, StreamProgress, Subscription, Summary, is_new_skip, token};
-use super::moves::{MOVE_POLL_INTERVAL, MOVE_WAIT_MAX};
+use super::moves::{MOVE_POLL_INTERVAL, MOVE_WAIT_MAX, unique_reason};
 use super::record::{self, RecordLookup};
 use super::status::STREAM_ROWS_MAX;
 use crate::backend::BackendArgs;
@@ -620,7 +620,7 @@ pub(super) async fn move_position(
         key: Bytes::new(),
         park: false,
         resume_at: Some(resume_at),
-        reason: require_reason(reason).await?,
+        reason: unique_reason(&require_reason(reason).await?),
     };
     let mut notices = vec![move_consequence(at, resume_at)];
     notices.extend(through.map(|through| {
@@ -659,7 +659,6 @@ pub(super) async fn move_position(
     if !yes {
         confirm(&question).await?;
     }
-    let skip = skip.distinct_from(&replaced);
     let changes = replaced.into_iter().map(Change::RemoveSkip);
     let change = Change::All(changes.chain([Change::AddSkip(skip.clone())]).collect());
     let changed = target.client.update(&name, &change).await?;

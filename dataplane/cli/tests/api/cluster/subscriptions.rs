@@ -350,7 +350,11 @@ async fn check_skips(cluster: &TestCluster, id: u64, epoch: u64) {
     );
     let mut expected = entry(id, epoch, 9);
     expected["resumeAt"] = json!({"streamID": id, "epoch": epoch, "offset": 3});
-    assert_eq!(spec(cluster).await["skips"], json!([expected]));
+    let skips = spec(cluster).await["skips"].clone();
+    let reason = skips[0]["reason"].as_str().unwrap();
+    assert!(reason.starts_with("x (move "), "{reason}");
+    expected["reason"] = json!(reason);
+    assert_eq!(skips, json!([expected]));
 
     let others: Vec<_> = (101..200).map(|offset| entry(id, epoch, offset)).collect();
     let fill = Patch::Merge(json!({"spec": {"skips": others}}));

@@ -340,16 +340,16 @@ impl Model {
             Incident::FollowAdvice => {
                 if let Some((from, to)) = self.advised("--from").zip(self.advised("--to")) {
                     self.moves.push(to);
-                    let before = self.skips.iter().find(|it| it.resume_at.is_some());
-                    let mut reason = before.map(|it| it.reason.clone()).unwrap_or_default();
-                    if self
-                        .delivery
-                        .status()
-                        .message
-                        .contains("repeat the command")
-                    {
-                        reason.push('+');
-                    }
+                    let message = self.delivery.status().message;
+                    // The message is outdated until the delivery has reacted to the last move.
+                    let is_idle = matches!(self.action, Action::Wait { .. } | Action::BackOff(_));
+                    let is_refused = is_idle && message.contains("repeat the command");
+                    let is_pending = |it: &&pb::Skip| {
+                        (it.at, it.resume_at) == (Some(from.into()), Some(to.into())) && !is_refused
+                    };
+                    let pending = self.skips.iter().find(is_pending);
+                    let reason =
+                        pending.map_or(self.moves.len().to_string(), |it| it.reason.clone());
                     self.skips.retain(|skip| skip.resume_at.is_none());
                     self.add_skip(from, Some(to));
                     self.skips.last_mut().unwrap().reason = reason;

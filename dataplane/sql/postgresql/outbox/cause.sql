@@ -1,0 +1,73 @@
+-- The cause of a row: the push whose handler has published it. From the causes, the pusher recognises the rows
+-- that a handler publishes a second time. A cause is a JSON object, which sidecar/outbox/src/cause.rs describes.
+--
+-- The setting pyramid.causes has the cause of this transaction, and for each stream the number of rows that are
+-- not queued yet. Its keys start with the schema, because a handler can publish to several outboxes.
+
+-- Returns the cause of a new row, or NULL if the push has none. The function is SECURITY DEFINER because a role
+-- that only publishes can read no table.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_cause(stream_name text) RETURNS text SECURITY DEFINER LANGUAGE plpgsql AS $$
+DECLARE
+    causes jsonb := coalesce(nullif(current_setting('pyramid.causes', true), ''), '{}');
+    counter CONSTANT text := '@schema@#' || stream_name;
+    cause text := causes ->> '@schema@';
+    push jsonb;
+    cursor text;
+    is_broadcast boolean;
+    origin text;
+BEGIN
+    IF cause IS NULL THEN
+        push := current_setting('pyramid.matched_push');
+        IF push -> 'cause' IS NULL THEN
+            RETURN NULL;
+        END IF;
+        cursor := (push ->> 'prefix') || (push ->> 'cursor');
+        -- The outboxes of several schemas can publish for one subscription, as the databases of a Broadcast do.
+        is_broadcast := push -> 'cause' -> 'is_broadcast' IS NOT NULL OR current_setting('pyramid.begun_in') <> '@schema@';
+        SELECT identity_origin INTO origin FROM @schema@.pyramid_outbox_settings WHERE is_only_row AND database_id IS NOT NULL;
+        cause := (push -> 'cause') || jsonb_strip_nulls(jsonb_build_object(
+            'push', right(gen_random_uuid()::text, 8), 'cursor', cursor, 'position', push -> 'next',
+            'former_names', (SELECT former_names FROM @schema@.pyramid_positions WHERE name = split_part(cursor, '#', 1)),
+            'is_broadcast', nullif(is_broadcast, false), 'is_one_of_several', nullif(is_broadcast AND origin = 'revision 1', false),
+            'is_detached', nullif(origin = 'detach', false)
+        ));
+    END IF;
+    causes := set_config('pyramid.causes', (
+        causes || jsonb_build_object('@schema@', cause, counter, coalesce((causes ->> counter)::bigint, 0) + 1)
+    )::text, true);
+    RETURN cause;
+END $$;
+
+-- Counts a row with a cause as queued. If no other row of its stream is left, the row is the last of its push.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_count_queued(stream_name text, row_id tid) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    causes jsonb := nullif(current_setting('pyramid.causes', true), '');
+    counter CONSTANT text := '@schema@#' || stream_name;
+    left_count CONSTANT bigint := (causes ->> counter)::bigint - 1;
+    last_rows jsonb;
+BEGIN
+    IF left_count >= 0 THEN
+        causes := set_config('pyramid.causes', (causes || jsonb_build_object(counter, left_count))::text, true);
+    END IF;
+    IF left_count = 0 THEN
+        last_rows := coalesce(nullif(current_setting('pyramid.last_rows', true), ''), '{}');
+        last_rows := set_config('pyramid.last_rows', (last_rows || jsonb_build_object(counter, row_id))::text, true);
+        -- After SET CONSTRAINTS ALL IMMEDIATE, rows are queued before pyramid_finish, which then ends the cause.
+        IF current_setting('pyramid.accepted_offset', true) <> '' THEN
+            PERFORM @schema@.pyramid_outbox_end_cause();
+        END IF;
+    END IF;
+END $$;
+
+-- Notes in the last rows of this transaction's push how far the handler has accepted that push.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_end_cause() RETURNS void SECURITY DEFINER LANGUAGE plpgsql AS $$
+DECLARE
+    row_id tid;
+BEGIN
+    FOR row_id IN SELECT value FROM jsonb_each_text(current_setting('pyramid.last_rows')::jsonb) WHERE starts_with(key, '@schema@#') LOOP
+        UPDATE @schema@.pyramid_outbox
+        SET cause = cause::jsonb || jsonb_build_object('accepted', current_setting('pyramid.accepted_offset')::bigint)
+        WHERE ctid = row_id AND xact_id = pg_current_xact_id() AND xact_start = now();
+    END LOOP;
+    PERFORM set_config('pyramid.last_rows', '', true);
+END $$;
