@@ -1,7 +1,7 @@
 """Two services of a chain, which stay exact when a database goes back.
 
 `chain.py billing` consumes `orders`, and publishes an invoice for each order to `invoices`.
-`chain.py accounting` consumes `invoices`, and ignores those that billing has published again.
+`chain.py accounting` consumes `invoices`.
 Each needs its own DATABASE_URL and PORT. First apply the migration: pyramid sql postgresql | psql "$DATABASE_URL"
 """
 
@@ -9,7 +9,6 @@ import json
 import os
 import sys
 from urllib.parse import unquote
-from uuid import NAMESPACE_URL, uuid5
 
 import uvicorn
 from fastapi import FastAPI, Header
@@ -17,7 +16,7 @@ from psycopg.types.json import Jsonb
 from psycopg_pool import ConnectionPool
 
 TABLES = """CREATE TABLE IF NOT EXISTS invoices (
-    customer text NOT NULL, cents bigint NOT NULL, event_id text PRIMARY KEY, added_at timestamptz DEFAULT clock_timestamp())"""
+    customer text NOT NULL, cents bigint NOT NULL, added_at timestamptz DEFAULT clock_timestamp())"""
 # These options notice a database that has gone silent, and work with every version of PgBouncer.
 CONNECTION = {"connect_timeout": 10, "keepalives_idle": 10, "keepalives_interval": 5, "tcp_user_timeout": 30_000,
               "prepare_threshold": None}
@@ -28,33 +27,20 @@ with pool.connection() as db:
     db.execute(TABLES)
 
 
-def event_id(record):
-    """Returns an id that stays the same if the record is delivered, sent or published again."""
-    headers = {it["name"]: it.get("value") for it in record.get("headers", [])}
-    stream_id = record["next"].split(":")[0]
-    return headers.get("event-id") or headers.get("outbox-mark") or f"{stream_id}:{record['offset']}@{record['time_ms']}"
-
-
-def publish(db, cause, name, stream, key, value):
-    """Publishes an output of the record `cause`. Each output of one record needs its own `name`."""
-    headers = {"event-id": str(uuid5(NAMESPACE_URL, f"{name}/{event_id(cause)}"))}
-    db.execute("SELECT pyramid_publish(%s, key => %s, value => %s, headers => %s)", [stream, key, Jsonb(value), Jsonb(headers)])
-
-
 def accounting(db, record):
-    """Stores the event's id with its effect, and so ignores a repeat."""
     invoice = json.loads(record["value"])
-    db.execute("INSERT INTO invoices VALUES (%s, %s, %s) ON CONFLICT DO NOTHING", [invoice["customer"], invoice["cents"], event_id(record)])
+    db.execute("INSERT INTO invoices VALUES (%s, %s)", [invoice["customer"], invoice["cents"]])
 
 
 def billing(db, record):
     order = json.loads(record["value"])
-    db.execute("INSERT INTO invoices VALUES (%s, %s, %s)", [order["customer"], order["cents"], event_id(record)])
-    publish(db, record, "invoice", "invoices", record.get("key"), {"customer": order["customer"], "cents": order["cents"]})
+    db.execute("INSERT INTO invoices VALUES (%s, %s)", [order["customer"], order["cents"]])
+    invoice = {"customer": order["customer"], "cents": order["cents"]}
+    db.execute("SELECT pyramid_publish('invoices', key => %s, value => %s)", [record.get("key"), Jsonb(invoice)])
 
 
 def forget_customer(db, key):
-    """Applies a deletion event, and passes it on. It needs no id, because a repeat does no harm."""
+    """Applies a deletion event, and passes it on."""
     if "\0" in key:
         return  # No customer has this key, because PostgreSQL's text cannot hold a NUL.
     db.execute("DELETE FROM invoices WHERE customer = %s", [key])

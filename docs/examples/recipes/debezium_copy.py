@@ -1,6 +1,6 @@
 """Keeps a copy of the table order_items from Debezium's change events.
 
-See docs/guides/copy-tables-with-debezium.md.
+See docs/guides/produce-with-kafka-clients.md#copy-tables-with-debezium.
 """
 
 import json
