@@ -191,7 +191,7 @@ class AnyHandler:
         [move] = self.wait_halted("HALTED_STREAM_RECREATED", "it is a copy")
         # Before the import, the status has advised the start of the stream.
         self.pyramid("sub", "pause", "billing")
-        self.follow(re.sub(r"\d+$", "0", move))
+        self.follow(re.sub(r"(--to \d+:\d+):\d+", r"\1:0", move))
         self.pyramid("sub", "resume", "billing")
         self.wait_halted("HALTED_STREAM_RECREATED", "has already applied")
         self.follow(move)
