@@ -19,6 +19,13 @@ pub(crate) fn cursors(dev: &DevProcess, name: &str) -> Vec<String> {
         .collect()
 }
 
+/// Returns the cursors of an imported stream, without those that name its origin.
+pub(crate) fn imported_cursors(dev: &DevProcess, name: &str) -> Vec<String> {
+    let mut all = cursors(dev, name);
+    all.retain(|it| !it.starts_with("copy-of-"));
+    all
+}
+
 #[track_caller]
 pub(crate) fn assert_fails(dev: &DevProcess, arguments: &str, expected: &str) -> String {
     let error = stream(dev, arguments).expect_failure(1);

@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::cursors::{cursors, stream};
+use crate::cursors::{cursors, imported_cursors, stream};
 use crate::harness::{CommandOutput, DevProcess, command, path_str, run};
 
 const IMPORT: [&str; 5] = ["stream", "append", "copy", "--import", "--producer=p"];
@@ -63,7 +63,7 @@ fn truncated_export_fails_and_its_import_resumes() {
     for _ in 0..2 {
         dev.run_with_input(IMPORT, export.as_bytes()).ok();
         assert_eq!(stream(&dev, "read copy").ok(), "tea\nmilk\nrice\n");
-        assert_eq!(cursors(&dev, "copy"), ["source=3"]);
+        assert_eq!(imported_cursors(&dev, "copy"), ["source=3"]);
     }
     assert_eq!(stream(&dev, "read copy --key %00%c8").ok(), "rice\n");
 }
@@ -136,7 +136,7 @@ fn import_replaces_a_cursor_only_on_request() {
         .run_with_input(IMPORT, first.as_bytes())
         .expect_failure(1);
     assert!(error.contains("would change source from 4 to 3"), "{error}");
-    assert_eq!(cursors(&dev, "copy"), ["source=4"]);
+    assert_eq!(imported_cursors(&dev, "copy"), ["source=4"]);
     assert_eq!(stream(&dev, "read copy").ok(), "tea\nmilk\nrice\njam\n");
 }
 

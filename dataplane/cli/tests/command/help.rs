@@ -29,7 +29,7 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 18] = [
+const EXPECTED_ERRORS: [(&str, &str); 19] = [
     ("verify --after-recovery", "shows no finished recovery"),
     ("discard 1830571946205", "no object of epoch"),
     ("--unchanged-since 4711", "recreated"),
@@ -40,6 +40,7 @@ const EXPECTED_ERRORS: [(&str, &str); 18] = [
         "a new cluster is founded only once the object store has shown",
     ),
     ("test-app", "cannot be reached"),
+    ("outbox review", "no outbox is known for invoices"),
     ("sub status billing -n", "no kubeconfig found: "),
     ("--reason 'unknown item'", "pass --yes to confirm"),
     (
@@ -161,6 +162,9 @@ impl ExampleSandbox {
                 let outcome = self.shell("pyramid sub rm dev-orders --yes");
                 assert_eq!(outcome.code, Some(0), "{outcome:?}");
             }
+            "outbox review" => {
+                self.shell("pyramid stream create invoices").ok();
+            }
             "sub skip" => {
                 self.shell("seq 50 | pyramid stream append orders --key a")
                     .ok();
@@ -272,7 +276,8 @@ impl ExampleSandbox {
             outcome = self.shell(&format!("{typed} --yes"));
         }
         if let Some((_, error)) = expected_error {
-            let printed = outcome.expect_failure(1);
+            let is_usage_error = line.contains("outbox review");
+            let printed = outcome.expect_failure(if is_usage_error { 2 } else { 1 });
             assert!(printed.contains(error), "{line}: {printed}");
             return;
         }

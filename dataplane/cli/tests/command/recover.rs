@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use pyramid_storage::object_names::ArchiveName;
 use pyramid_storage::{Keks, NameKeys, ObjectNames};
 
-use crate::cursors::{assert_fails, cursors, stream};
+use crate::cursors::{assert_fails, cursors, imported_cursors, stream};
 use crate::harness::{CommandOutput, DevProcess, path_str, run, shell};
 
 /// The commands on these pages are run verbatim.
@@ -313,7 +313,7 @@ fn documented_commands_undo_a_removal_and_a_trim() {
             dev.run(["stream", "read", "orders-restored"]).ok(),
             "tea\ncoffee\n"
         );
-        assert_eq!(cursors(&dev, "orders-restored"), ["outbox=7"]);
+        assert_eq!(imported_cursors(&dev, "orders-restored"), ["outbox=7"]);
         assert_eq!(owner(), before);
     }
 }
