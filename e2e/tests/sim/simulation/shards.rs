@@ -697,7 +697,9 @@ impl ShardSimulation {
             .wait_for_report("the halt names one move", suggested_move)
             .await?;
         self.database.undo(ORDERS, safe_offset);
-        self.declare(vec![skip]).await?;
+        // Like the CLI, give each move its own reason. A move that returns unchanged is not made again.
+        let reason = format!("{} ({})", skip.reason, self.generation);
+        self.declare(vec![Skip { reason, ..skip }]).await?;
         self.count(ShardEvent::Move, true);
         Ok(())
     }
