@@ -29,7 +29,7 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 19] = [
+const EXPECTED_ERRORS: [(&str, &str); 21] = [
     ("verify --after-recovery", "shows no finished recovery"),
     ("discard 1830571946205", "no object of epoch"),
     ("--unchanged-since 4711", "recreated"),
@@ -42,6 +42,8 @@ const EXPECTED_ERRORS: [(&str, &str); 19] = [
     ("test-app", "cannot be reached"),
     ("outbox review", "no outbox is known for invoices"),
     ("sub status billing -n", "no kubeconfig found: "),
+    ("sub wait billing -n", "no kubeconfig found: "),
+    ("sub wait dev-orders", "has not applied everything within"),
     ("--reason 'unknown item'", "pass --yes to confirm"),
     (
         "sub move",
@@ -304,6 +306,7 @@ fn shorten(line: &str) -> String {
         return line.replace("50051", "1").replace("8081", "1") + " --timeout 1s";
     }
     line.replace("--seconds 2", "--seconds 1")
+        .replace("wait dev-orders", "wait dev-orders --timeout 1s")
 }
 
 fn try_examples(help: &HelpPage) {
