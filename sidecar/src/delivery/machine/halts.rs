@@ -25,7 +25,7 @@ use crate::status::{FailedPush, RetryCause};
 impl Delivery {
     /// Halts the delivery, or replaces its halt.
     pub(super) fn enter_halt(&mut self, halt: Halt) {
-        // After a rename into a copy, the review moves the position, so nobody has to act.
+        // After a rename into a copy, the review moves the position, so no command is needed.
         let name = self.key.cursor.stream.as_str();
         let place = self.stored().zip(halt.context.stream);
         let ends_by_itself = matches!(halt.reason, HaltReason::StreamRecreated { .. })

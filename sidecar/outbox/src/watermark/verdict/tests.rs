@@ -361,7 +361,7 @@ impl Model {
                     ..self.database.clone()
                 });
             }
-            // A database that is deleted around a rename cannot be told from a new projection.
+            // A database that is deleted around a rename looks like a new projection.
             Step::Delete if self.names.len() > 1 => {}
             Step::Delete => {
                 self.backup = None;
