@@ -263,7 +263,12 @@ class Restores(PooledTest):
         self.assert_stream("rice", "salt")
 
         self.db.run_script(backup)
-        with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent"):
+        with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent") as pusher:
+            self.assertEqual(self.review(), ["tea", "milk"])
+            pusher.wait_idle()
+            # A review that is interrupted after its commit leaves the old cursor.
+            self.set_cursor_from_last_record()
+            pusher.wait_error("REVIEW_NEEDED")
             self.assertEqual(self.review(), ["tea", "milk"])
         self.assert_stream("rice", "salt")
 

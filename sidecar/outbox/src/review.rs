@@ -251,18 +251,22 @@ impl<'a> Review<'a> {
             target: &self.history.target,
             epoch: self.history.epoch,
         };
+        let cursor = cursors::value_of(&self.cursors, &self.chain.cursor_name());
         let mut regrouper = Regrouper::new(self.chain.cursor_name(), resumption);
         let mut reader = self.stream.open(resumption.offset)?;
         let mut lost_count = 0;
         while reader.read(|offset, it| regrouper.add(offset, it)).await? {
             let batches = std::mem::take(&mut regrouper.batches);
-            lost_count += self.database.store(chain, &batches).await?;
+            lost_count += self.database.store(chain, &cursor, &batches).await?;
             self.stream
                 .progress
                 .advance(batches.iter().map(|it| it.marks.len() as u64).sum());
         }
         let last_name = regrouper.finish(resumption);
-        lost_count += self.database.store(chain, &regrouper.batches).await?;
+        lost_count += self
+            .database
+            .store(chain, &cursor, &regrouper.batches)
+            .await?;
         if resumption.has_gap {
             self.database
                 .withhold_waiting(chain.stream, "doubtful")

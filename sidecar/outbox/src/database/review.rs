@@ -167,16 +167,19 @@ impl ReviewSession {
         self.call("settle", &arguments).await.map(drop)
     }
 
-    /// Stores batches after their bases, and returns how many of their records have no row.
+    /// Stores batches after their bases, and returns how many of their records have no row. The stream
+    /// keeps `cursor` until the review replaces it, so the database must not take it for a second database's.
     pub(crate) async fn store(
         &mut self,
         chain: Chain<'_>,
+        cursor: &str,
         batches: &[SentBatch],
     ) -> Result<u64, Problem> {
         let Some(last) = batches.last() else {
             return Ok(0);
         };
-        let arguments = store_arguments(chain, &last.name, batches);
+        let cursor = batch::number(cursor).map_or(last.name.as_str(), |_| cursor);
+        let arguments = store_arguments(chain, cursor, batches);
         let row = self.call_once("store_batches", &arguments).await?;
         if required::<usize>(&row, "known_count")? < batches.len() {
             return Err(Problem::changed_during_review());
