@@ -96,6 +96,20 @@ class DefaultPrivileges(TestCase):
         for statement in [BEGIN, PUBLISH, "SELECT * FROM pyramid_outbox_unarchived", "SELECT pyramid_grant('visitor', 'send')"]:
             self.assertTrue(is_denied(as_role(self.db, "visitor"), statement), statement)
 
+    def test_forged_push_shows_no_former_name(self):
+        self.db.migrate()
+        self.db.query("INSERT INTO pyramid_positions (name, position, former_names) VALUES ('billing:orders', '7:0:1', '{secret:orders}')")
+        push = '{"prefix": "billing:orders", "cursor": "", "cause": {}}'
+        forge = "SELECT set_config('pyramid.matched_push', %s, true), set_config('pyramid.begun_in', 'public', true)"
+        for role, is_handler in [("visitor", False), ("app", True)]:
+            with as_role(self.db, role).connect() as connection, connection.transaction():
+                if is_handler:
+                    with connection.transaction():
+                        connection.execute("UPDATE pyramid_positions SET position = '7:0:2'")
+                connection.execute(forge, [push])
+                cause = connection.execute("SELECT pyramid_outbox_cause('invoices')").fetchone()[0]
+            self.assertEqual("secret" in cause, is_handler, cause)
+
 
 class Grants(OutboxTest):
     def role(self, name, *purposes):

@@ -15,6 +15,7 @@ DECLARE
     cursor text;
     is_broadcast boolean;
     origin text;
+    former text[];
 BEGIN
     IF cause IS NULL THEN
         push := current_setting('pyramid.matched_push');
@@ -25,9 +26,14 @@ BEGIN
         -- The outboxes of several schemas can publish for one subscription, as the databases of a Broadcast do.
         is_broadcast := push -> 'cause' -> 'is_broadcast' IS NOT NULL OR current_setting('pyramid.begun_in') <> '@schema@';
         SELECT identity_origin INTO origin FROM @schema@.pyramid_outbox_settings WHERE is_only_row AND database_id IS NOT NULL;
+        -- Any role can forge the settings. Only a handler has written the position, which is then visible before its commit.
+        SELECT former_names INTO former FROM @schema@.pyramid_positions WHERE name = split_part(cursor, '#', 1);
+        IF former IS NOT NULL THEN
+            SELECT former INTO former FROM @schema@.pyramid_positions WHERE name = cursor AND @schema@.pyramid_outbox_xact_status(xmin) = 'in progress';
+        END IF;
         cause := (push -> 'cause') || jsonb_strip_nulls(jsonb_build_object(
             'push', right(gen_random_uuid()::text, 8), 'cursor', cursor, 'position', push -> 'next',
-            'former_names', (SELECT former_names FROM @schema@.pyramid_positions WHERE name = split_part(cursor, '#', 1)),
+            'former_names', former,
             'is_broadcast', nullif(is_broadcast, false), 'is_one_of_several', nullif(is_broadcast AND origin = 'revision 1', false),
             'is_detached', nullif(origin = 'detach', false)
         ));

@@ -77,19 +77,23 @@ BEGIN
     END IF;
 END $$;
 
+-- Returns the status of the transaction in a row's xmin or xmax, which have only the low 32 bits of its id.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_xact_status(short_id xid) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    recent_id CONSTANT bigint := pg_snapshot_xmax(pg_current_snapshot())::text;
+BEGIN
+    RETURN pg_xact_status((recent_id + (short_id::text::bigint - recent_id)::bit(32)::integer)::text::xid8);
+END $$;
+
 -- Returns true only if the trigger pyramid_outbox_order will queue a new row, and no dump is being restored.
 -- Call this function only in an INSERT into pyramid_outbox. IMMUTABLE makes the planner call it, under the
 -- table's lock. Each change of the trigger needs a conflicting lock and discards the plan. A change of
 -- session_replication_role discards it too. So the result stays valid, and costs the INSERT nothing.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_will_queue() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$
-DECLARE
-    recent_xid CONSTANT bigint := pg_snapshot_xmax(pg_current_snapshot())::text;
 BEGIN
     -- An old snapshot can show a trigger that was disabled or dropped since, but then its xmax has committed.
-    -- xmax has only the low 32 bits of that transaction's id.
     RETURN @schema@.pyramid_outbox_has_indexes() AND (
-        SELECT CASE WHEN xmax = 0 THEN true ELSE
-            pg_xact_status((recent_xid + (xmax::text::bigint - recent_xid)::bit(32)::integer)::text::xid8) IS DISTINCT FROM 'committed' END
+        SELECT CASE WHEN xmax = 0 THEN true ELSE @schema@.pyramid_outbox_xact_status(xmax) IS DISTINCT FROM 'committed' END
         FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_outbox'::regclass AND tgname = 'pyramid_outbox_order'
             AND tgenabled IN ('A', CASE current_setting('session_replication_role') WHEN 'replica' THEN 'R' ELSE 'O' END::"char")
         LIMIT 1
