@@ -82,7 +82,7 @@ fn expand(text: &str) -> String {
     text.split_inclusive('\n').map(expand_line).collect()
 }
 
-/// With its comments and its indentation, the migration would not fit into one argument of a program, as for `psql -c`.
+/// Users keep the migration among their own files, so a part loses its comments and its indentation.
 fn expand_part(part: &str) -> String {
     let text = expand(part);
     let lines = text.lines().map(str::trim_start);
@@ -110,10 +110,5 @@ mod tests {
         }
         assert!(!sql.contains("-- include"));
         assert!(sql.contains(&format!("own_revision CONSTANT integer := {REVISION};")));
-    }
-
-    #[test]
-    fn migration_fits_into_one_argument_on_linux() {
-        assert!(migration(Database::Postgresql).len() < 128 << 10);
     }
 }

@@ -76,7 +76,9 @@ async fn postgresql_consumers_pass_the_conformance_test() {
     let mut pyramid = Command::new(program("pyramid").unwrap());
     pyramid.args(["sql", "postgresql"]);
     let functions = capture_stdout(&mut pyramid, None).await.unwrap();
-    server.query(&functions).await.unwrap();
+    let mut psql = Command::new(server.programs.join("psql"));
+    psql.args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", &server.url]);
+    capture_stdout(&mut psql, Some(&functions)).await.unwrap();
     server.query(ORDERS_TABLE).await.unwrap();
     let count = format!(
         "{} -XAtc 'SELECT count(*) FROM orders' {}",

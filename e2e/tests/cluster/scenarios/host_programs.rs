@@ -133,7 +133,7 @@ impl<'a> Database<'a> {
         };
         let print_sql = format!("'{}' sql postgresql", cli.display());
         let migration = shop.cluster.shell(&print_sql).await?;
-        database.query(&(migration + schema)).await?;
+        database.run_script(&(migration + schema)).await?;
         Ok(database)
     }
 
@@ -189,6 +189,26 @@ impl<'a> Database<'a> {
         let psql = "set -- \"$0\" /usr/lib/postgresql/*/bin/psql; \
                     exec \"$2\" -XAt -h 127.0.0.1 -U orders -c \"$1\" postgres";
         self.shell(psql, &[sql]).await
+    }
+
+    /// Runs statements that may be too long for an argument, as the migration is.
+    pub(super) async fn run_script(&self, sql: &str) -> anyhow::Result<()> {
+        let psql = "set -- /usr/lib/postgresql/*/bin/psql; \
+                    exec \"$1\" -Xq1 -v ON_ERROR_STOP=1 -h 127.0.0.1 -U orders -f - postgres";
+        let namespace = format!("--namespace={}", self.shop.namespace);
+        let exec = [
+            "exec",
+            "--stdin",
+            &namespace,
+            "deployment/postgresql",
+            "--",
+            "/bin/sh",
+            "-c",
+            psql,
+        ];
+        let output = self.shop.cluster.try_kubectl(&exec, Some(sql)).await?;
+        ensure!(output.success, "psql has failed: {}", output.stderr);
+        Ok(())
     }
 
     /// Runs a script in the server's container. Its arguments start at `$0`.
