@@ -39,6 +39,7 @@ mod rbac;
 mod recovery;
 mod regions;
 mod remote;
+mod repeats;
 pub(crate) mod replicas;
 mod rollouts;
 mod shards;
@@ -177,6 +178,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         kafka::annotated_pod_produces_with_a_kafka_client,
         cli::cli_needs_only_a_kubeconfig,
         erasure::only_an_eraser_erases_a_customer,
+        repeats::review_drops_repeats_and_sets_a_cursor,
         shop::lost_database_is_refilled_from_bucket,
         validation::server_validates_samples,
         validation::server_validates_update_samples,
