@@ -125,6 +125,7 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_insert(stream text, key text,
 RETURNS uuid LANGUAGE plpgsql AS $$
 DECLARE
     key_bytes CONSTANT bytea := coalesce(CASE WHEN key_type = 'bytea'::regtype THEN key::bytea ELSE convert_to(key, 'UTF8') END, '');
+    row_cause text;
 BEGIN
     -- Most records are far below every limit, which is much cheaper to see than whether a record is valid.
     IF (
@@ -142,10 +143,13 @@ BEGIN
         END IF;
     END IF;
 
+    -- Within the INSERT, this call would be prepared for each row, also outside of a handler.
+    IF current_setting('pyramid.matched_push', true) <> '' THEN
+        row_cause := @schema@.pyramid_outbox_cause(stream);
+    END IF;
     -- A tracked row draws no id before the commit, so the application's lastval() does not change.
     INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers, is_tracked, id, xact_id, xact_start, cause)
-    SELECT stream, key_bytes, value, headers, true, 0, pg_current_xact_id(), now(),
-        CASE WHEN current_setting('pyramid.matched_push', true) <> '' THEN @schema@.pyramid_outbox_cause(stream) END
+    SELECT stream, key_bytes, value, headers, true, 0, pg_current_xact_id(), now(), row_cause
     WHERE @schema@.pyramid_outbox_will_queue();
     IF NOT FOUND THEN
         PERFORM @schema@.pyramid_outbox_insert_untracked(stream, key_bytes, value, headers);
