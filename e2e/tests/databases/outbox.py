@@ -277,7 +277,7 @@ class PooledTest(OutboxTest):
 
     def set_cursor_from_last_record(self):
         value, *_, name = headers_of(self.records("orders")[-1])["outbox-batch"].split()
-        self.pyramid("stream", "cursor", "set", "orders", name, value)
+        self.pyramid("stream", "cursor", "set", "orders", name, value, "--yes")
 
     def rename_orders(self, name):
         self.db.query("SELECT pyramid_outbox_rename('orders', %s)", [name])
