@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
-"""Publishes one run of `make bench` in the performance page and in results.json.
+"""Publishes a run of `make bench` in the performance page.
 
+The rows between two databases are kept in databases.json, and all other rows in results.json. A run replaces each
+of these two files whose rows it has measured.
 It replaces the text between each `<!-- bench: NAME -->` and the next `<!-- end -->`.
 """
 
@@ -17,6 +19,7 @@ from rows import BASELINE, GROUPS, OURS, ROWS, RUN_COUNT, RUNS, values_of
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "e2e/bench/results.json"
+DATABASE_RESULTS = ROOT / "e2e/bench/databases.json"
 PAGE = ROOT / "docs/reference/performance.md"
 CHART = ROOT / "docs/images/performance.svg"
 DATABASE_COLUMNS = {"outbox-grpc": "Pyramid's outbox, gRPC", "outbox-http": "Pyramid's outbox, HTTP",
@@ -26,7 +29,7 @@ COLUMNS = {OURS: "Measured", **DATABASE_COLUMNS, "grpc": "Pyramid, gRPC", "http"
            "nats-synced": "NATS, synced", "kafka-default": "Kafka, default", "nats-default": "NATS, default",
            BASELINE: "Baseline", "baseline-grpc": "Baseline, gRPC", "baseline-http": "Baseline, HTTP",
            "baseline-outbox-grpc": "Baseline's outbox, gRPC", "baseline-outbox-http": "Baseline's outbox, HTTP"}
-# The page describes one commit, so the baseline is only in results.json.
+# The page describes one commit, so the baseline is only in the JSON files.
 PUBLISHED = [it for it in COLUMNS if not it.startswith(BASELINE)]
 # The summary of the comparison has these figures of its rows.
 SUMMARY = [("one", "p50"), ("fixed-200", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p99"]),
@@ -108,40 +111,56 @@ def lacks_runs(results, row):
     return row.combine and any(len(it.get(RUNS, ())) < RUN_COUNT for it in cells)
 
 
-def files(results):
+def files(databases, others):
     """Returns the published files by path."""
+    results = {key: databases[key] | others[key] for key in ("rows", "warm_up")}
     parts = {group: table(results, rows, PUBLISHED) for group, rows in GROUPS.items()}
-    parts |= {"summary": summary(results), "machine": machine(results), "warm-up": warm_up(results)}
+    parts |= {"summary": summary(results), "databases-machine": machine(databases), "machine": machine(others), "warm-up": warm_up(results)}
     page = re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts.pop(it[2])}\n\n{it[3]}",
                   PAGE.read_text(encoding="utf-8"))
     if parts:
         sys.exit(f"{PAGE} has no place for {' and '.join(parts)}; add `<!-- bench: NAME -->` and `<!-- end -->`")
-    return {PAGE: page, CHART: chart(results), RESULTS: json.dumps(results, indent=1, ensure_ascii=False) + "\n"}
+    stored = {DATABASE_RESULTS: databases, RESULTS: others}
+    return {PAGE: page, CHART: chart(results)} | {path: json.dumps(it, indent=1, ensure_ascii=False) + "\n" for path, it in stored.items()}
+
+
+def read(path):
+    try:
+        results = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        sys.exit(f"read {path}: {error}")
+    if not results.get("commit") or not isinstance(results.get("rows"), dict):
+        sys.exit(f"{path} lacks the commit or the rows; run `make bench-publish` in a git checkout")
+    if results.get("is_quick"):
+        sys.exit(f"{path} was measured without a warm-up; run `make bench-publish`")
+    return results
+
+
+def latest(path, new_path, names):
+    """Returns the rows with these names from the new run if it has any of them, and otherwise the published ones."""
+    results = read(new_path) if new_path else {"rows": {}}
+    if not any(it in results["rows"] for it in names):
+        return read(path)
+    if missing := " ".join(it for it in names if it not in results["rows"] or lacks_runs(results, ROWS[it])):
+        sys.exit(f'{new_path} lacks rows, or some of their {RUN_COUNT} runs; run `make bench-publish ROWS="{missing}"`')
+    rows = {it: results["rows"][it] for it in names}
+    warm_ups = {column: it for column, it in results["warm_up"].items() if any(column in cells for cells in rows.values())}
+    return results | {"rows": rows, "warm_up": warm_ups}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("results", type=Path, nargs="?", default=RESULTS, metavar="RESULTS",
-                        help="the file that `measure.py --json` wrote; by default e2e/bench/results.json")
+    parser.add_argument("results", type=Path, nargs="?", metavar="RESULTS", help="the file that `measure.py --json` wrote")
     parser.add_argument("--check", action="store_true", help="change nothing, and fail if a published file differs")
     arguments = parser.parse_args()
-    try:
-        results = json.loads(arguments.results.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        sys.exit(f"read {arguments.results}: {error}")
-    if not results.get("commit") or not isinstance(results.get("rows"), dict):
-        sys.exit(f"{arguments.results} lacks the commit or the rows; run `make bench-publish` in a git checkout")
-    if results.get("is_quick"):
-        sys.exit(f"{arguments.results} was measured without a warm-up; run `make bench-publish`")
-    # The published results lack the rows that were added after their run.
-    required = results["rows"] if arguments.results.resolve() == RESULTS else ROWS
-    if missing := " ".join(it for it in required if it not in results["rows"] or lacks_runs(results, ROWS[it])):
-        sys.exit(f'{arguments.results} lacks rows, or some of their {RUN_COUNT} runs; run `make bench-publish ROWS="{missing}"`')
-    for path, content in files(results).items():
+    names = [row.name for row in GROUPS["databases"]]
+    databases = latest(DATABASE_RESULTS, arguments.results, names)
+    others = latest(RESULTS, arguments.results, [it for it in ROWS if it not in names])
+    for path, content in files(databases, others).items():
         if not arguments.check:
             path.write_text(content, encoding="utf-8")
         elif not path.exists() or path.read_text(encoding="utf-8") != content:
-            sys.exit(f"{path} differs from {arguments.results}; run e2e/bench/table.py to update it")
+            sys.exit(f"{path} differs from the results; run e2e/bench/table.py to update it")
 
 
 if __name__ == "__main__":
