@@ -107,7 +107,7 @@ class DefaultPrivileges(TestCase):
                     with connection.transaction():
                         connection.execute("UPDATE pyramid_positions SET position = '7:0:2'")
                 connection.execute(forge, [push])
-                cause = connection.execute("SELECT pyramid_outbox_cause('invoices')").fetchone()[0]
+                cause = connection.execute("SELECT pyramid_outbox_cause()").fetchone()[0]
             self.assertEqual("secret" in cause, is_handler, cause)
 
 

@@ -1,15 +1,15 @@
 -- The cause of a row: the push whose handler has published it. From the causes, the pusher recognises the rows
 -- that a handler publishes a second time. A cause is a JSON object, which sidecar/outbox/src/cause.rs describes.
 --
--- The setting pyramid.causes has the cause of this transaction, and for each stream the number of rows that are
--- not queued yet. Its keys start with the schema, because a handler can publish to several outboxes.
+-- A handler can publish to several outboxes. The setting pyramid.cause has the schema that it has used last, a
+-- space, and the cause for that schema, and pyramid.causes has the cause for each schema. pyramid.unqueued has for
+-- each schema and stream the number of rows that are not queued yet.
 
--- Returns the cause of a new row, or NULL if the push has none. The function is SECURITY DEFINER because a role
+-- Returns the cause of this transaction's rows, or NULL if the push has none. The function is SECURITY DEFINER because a role
 -- that only publishes can read no table.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_cause(stream_name text) RETURNS text SECURITY DEFINER LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_cause() RETURNS text SECURITY DEFINER LANGUAGE plpgsql AS $$
 DECLARE
-    causes jsonb := coalesce(nullif(current_setting('pyramid.causes', true), ''), '{}');
-    counter CONSTANT text := '@schema@#' || stream_name;
+    causes CONSTANT jsonb := coalesce(nullif(current_setting('pyramid.causes', true), ''), '{}');
     cause text := causes ->> '@schema@';
     push jsonb;
     cursor text;
@@ -38,22 +38,37 @@ BEGIN
             'is_detached', nullif(origin = 'detach', false)
         ));
     END IF;
-    causes := set_config('pyramid.causes', (
-        causes || jsonb_build_object('@schema@', cause, counter, coalesce((causes ->> counter)::bigint, 0) + 1)
-    )::text, true);
+    PERFORM set_config('pyramid.causes', (causes || jsonb_build_object('@schema@', cause))::text, true),
+        set_config('pyramid.cause', '@schema@ ' || cause, true);
+    RETURN cause;
+END $$;
+
+-- Counts a new row as not queued yet, and returns its cause, or NULL if the push has none.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_count_new(stream_name text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    cause text := current_setting('pyramid.cause', true);
+    counts jsonb := coalesce(nullif(current_setting('pyramid.unqueued', true), ''), '{}');
+    counter CONSTANT text := '@schema@#' || stream_name;
+    ignored text;
+BEGIN
+    cause := CASE WHEN starts_with(cause, '@schema@ {') THEN right(cause, -length('@schema@ ')) ELSE @schema@.pyramid_outbox_cause() END;
+    IF cause IS NOT NULL THEN
+        ignored := set_config('pyramid.unqueued', jsonb_set(counts, ARRAY[counter], to_jsonb(coalesce((counts -> counter)::bigint, 0) + 1))::text, true);
+    END IF;
     RETURN cause;
 END $$;
 
 -- Counts a row with a cause as queued. If no other row of its stream is left, the row is the last of its push.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_count_queued(stream_name text, row_id tid) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    causes jsonb := nullif(current_setting('pyramid.causes', true), '');
+    counts CONSTANT jsonb := nullif(current_setting('pyramid.unqueued', true), '');
     counter CONSTANT text := '@schema@#' || stream_name;
-    left_count CONSTANT bigint := (causes ->> counter)::bigint - 1;
+    left_count CONSTANT bigint := (counts -> counter)::bigint - 1;
+    ignored text;
     last_rows jsonb;
 BEGIN
     IF left_count >= 0 THEN
-        causes := set_config('pyramid.causes', (causes || jsonb_build_object(counter, left_count))::text, true);
+        ignored := set_config('pyramid.unqueued', jsonb_set(counts, ARRAY[counter], to_jsonb(left_count))::text, true);
     END IF;
     IF left_count = 0 THEN
         last_rows := coalesce(nullif(current_setting('pyramid.last_rows', true), ''), '{}');

@@ -145,7 +145,7 @@ BEGIN
 
     -- Within the INSERT, this call would be prepared for each row, also outside of a handler.
     IF current_setting('pyramid.matched_push', true) <> '' THEN
-        row_cause := @schema@.pyramid_outbox_cause(stream);
+        row_cause := @schema@.pyramid_outbox_count_new(stream);
     END IF;
     -- A tracked row draws no id before the commit, so the application's lastval() does not change.
     INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers, is_tracked, id, xact_id, xact_start, cause)
