@@ -6,7 +6,7 @@ pub(crate) const EXIT_USAGE: u8 = 2;
 /// The exit code of a check that has run and found problems.
 pub(crate) const EXIT_PROBLEMS: u8 = 3;
 
-/// The exit code of a check that has found no problem, but could not check everything.
+/// The exit code of a command that has found no problem, but could not check or reach everything.
 pub(crate) const EXIT_INCOMPLETE: u8 = 4;
 
 /// The flags are valid one by one, but are probably a mistake.
@@ -18,6 +18,11 @@ pub(crate) struct UsageError(pub(crate) String);
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct ProblemsError(pub(crate) String);
+
+/// A command has done its own part, and another part needs a person.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct IncompleteError(pub(crate) String);
 
 /// The independent failures of one command, which are printed on separate lines.
 #[derive(Debug, thiserror::Error)]

@@ -53,7 +53,10 @@ use crate::commands::{
     replica, sql, stream, sub, test_app, verify,
 };
 use crate::demo_build::IS_DEMO_BUILD;
-use crate::exit::{EXIT_PROBLEMS, EXIT_USAGE, ErrorList, ProblemsError, UsageError};
+use crate::exit::{
+    EXIT_INCOMPLETE, EXIT_PROBLEMS, EXIT_USAGE, ErrorList, IncompleteError, ProblemsError,
+    UsageError,
+};
 use crate::output::{Output, OutputClosed, OutputFormat, print_notice};
 use crate::signals::{EXIT_INTERRUPTED, InterruptedError};
 
@@ -223,6 +226,9 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
     }
     if error.is::<ProblemsError>() {
         return ExitCode::from(EXIT_PROBLEMS);
+    }
+    if error.is::<IncompleteError>() {
+        return ExitCode::from(EXIT_INCOMPLETE);
     }
     if error.is::<InterruptedError>() {
         return ExitCode::from(EXIT_INTERRUPTED);

@@ -166,9 +166,22 @@ impl Client {
     ///
     /// Fails if the Writer refuses a call or does not respond in time.
     pub async fn list_erasures(&self, stream: &str) -> Result<Vec<pb::Erasure>, Error> {
+        self.list_erasures_after(stream, 0).await
+    }
+
+    /// Works like [`Client::list_erasures`], for the erasures with higher ids.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses a call or does not respond in time.
+    pub async fn list_erasures_after(
+        &self,
+        stream: &str,
+        after_id: u64,
+    ) -> Result<Vec<pb::Erasure>, Error> {
         let mut request = pb::ListErasuresRequest {
             stream: stream.to_owned(),
-            after_id: 0,
+            after_id,
         };
         let mut erasures = Vec::new();
         loop {
@@ -208,6 +221,15 @@ impl Client {
     ///
     /// Fails if the Writer refuses a call or does not respond in time.
     pub async fn list_cursors(&self, stream: &str) -> Result<Vec<pb::Cursor>, Error> {
+        Ok(self.list_cursor_pages(stream).await?.cursors)
+    }
+
+    /// Works like [`Client::list_cursors`], and returns the last page with the cursors of all pages.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the Writer refuses a call or does not respond in time.
+    pub async fn list_cursor_pages(&self, stream: &str) -> Result<pb::ListCursorsResponse, Error> {
         let mut request = pb::ListCursorsRequest {
             stream: stream.to_owned(),
             after: String::new(),
@@ -226,7 +248,7 @@ impl Client {
                 .map(|it| it.name.clone());
             cursors.extend(page.cursors);
             let Some(after) = last else {
-                return Ok(cursors);
+                return Ok(pb::ListCursorsResponse { cursors, ..page });
             };
             request.after = after;
         }

@@ -1,6 +1,7 @@
 //! What the pusher and the Writer agree on about outboxes: the names of their cursors, and the timing
 //! of their reports.
 
+use std::fmt;
 use std::time::Duration;
 
 use crate::pb::v1::{FlushTicket, OutboxBacklog, OutboxState, Reason};
@@ -12,7 +13,17 @@ pub const CURSOR_PREFIX: &str = "outbox-";
 /// in the stream. `SUBSCRIPTION:STREAM` follows, and sometimes `#` and a further word.
 pub const WATERMARK_PREFIX: &str = "outbox-sent-";
 
-/// While a stream has a cursor with this name, no pusher sends to it or changes its rows.
+/// Starts the name of the cursor that has an outbox's [`ErasureAck`].
+const ERASURE_CURSOR_PREFIX: &str = "outbox-erased-";
+
+/// The newest erasure of a stream that has none. Any other is the number of its receipt, a colon and its id.
+pub const NO_ERASURE: &str = "0:0";
+
+/// A pusher that applies an erasure within this time takes all unsent rows of its keys for older than the
+/// erasure. `pyramid stream erase` waits for longer, so it never returns before that moment.
+pub const ERASURE_WITNESS_TIME: Duration = Duration::from_secs(10);
+
+/// While a stream has a cursor with this name, no pusher sends to it. Only an erasure changes its rows.
 pub const PAUSE_CURSOR: &str = "outbox-paused";
 
 /// Where the operator mounts the Secret with the database's URL in a pusher's container.
@@ -99,7 +110,61 @@ pub fn cursor_name(database_id: &str) -> String {
     format!("{CURSOR_PREFIX}{database_id}")
 }
 
-/// Returns whether a cursor with this name belongs to outboxes: a position, a watermark or the pause.
+/// Returns the name of the cursor with the [`ErasureAck`] of the database with this identity. It has only
+/// a part of the identity, which stays secret until the outbox's own cursor exists.
+#[must_use]
+pub fn erasure_cursor_name(database_id: &str) -> String {
+    let (part, _) = database_id.rsplit_once('-').unwrap_or_default();
+    format!("{ERASURE_CURSOR_PREFIX}{part}")
+}
+
+/// Returns the number and the id of a newest erasure.
+#[must_use]
+pub fn parse_erasure(text: &str) -> Option<(u64, u64)> {
+    let (number, id) = text.split_once(':')?;
+    number.parse().ok().zip(id.parse().ok())
+}
+
+/// Up to which erasure of a stream an outbox has finished each stage. It is the value of a cursor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ErasureAck<'a> {
+    /// An import copies the cursor into a stream that has other erasures.
+    pub stream_id: u64,
+    /// No unsent row brings an erased record back.
+    pub checked: &'a str,
+    /// The rows of the erased records are deleted too.
+    pub swept: &'a str,
+    /// No withheld row may be a copy of an erased record either.
+    pub completed: &'a str,
+}
+
+impl<'a> ErasureAck<'a> {
+    /// Parses the value of the cursor, and ignores further words.
+    #[must_use]
+    pub fn parse(value: &'a str) -> Option<Self> {
+        let mut words = value.split(' ');
+        Some(Self {
+            stream_id: words.next()?.parse().ok()?,
+            checked: words.next()?,
+            swept: words.next()?,
+            completed: words.next()?,
+        })
+    }
+}
+
+impl fmt::Display for ErasureAck<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            stream_id,
+            checked,
+            swept,
+            completed,
+        } = self;
+        write!(f, "{stream_id} {checked} {swept} {completed}")
+    }
+}
+
+/// Returns whether a cursor with this name belongs to outboxes, as a position, a watermark or the pause does.
 #[must_use]
 pub fn is_outbox_cursor(name: &str) -> bool {
     name.starts_with(CURSOR_PREFIX)

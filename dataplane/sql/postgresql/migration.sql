@@ -91,6 +91,8 @@ BEGIN
 
 -- include: outbox/chain.sql
 
+-- include: outbox/erase.sql
+
 -- include: outbox/batches.sql
 
 -- include: outbox/wait.sql

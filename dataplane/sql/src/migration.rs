@@ -34,6 +34,7 @@ const PARTS: &[(&str, &str)] = parts![
     "outbox/catch_up.sql",
     "outbox/cause.sql",
     "outbox/chain.sql",
+    "outbox/erase.sql",
     "outbox/expire.sql",
     "outbox/identity.sql",
     "outbox/meter.sql",

@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
+use std::iter::successors;
 use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes};
@@ -112,6 +113,14 @@ impl OffsetSet {
     }
 }
 
+fn next_digest(digest: KeyDigest) -> KeyDigest {
+    u128::from_be_bytes(digest).wrapping_add(1).to_be_bytes()
+}
+
+fn digests_from(digest: KeyDigest) -> impl Iterator<Item = KeyDigest> {
+    successors(Some(digest), |it| Some(next_digest(*it)))
+}
+
 /// The union of some erasures of one stream. Cloning is cheap.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ErasureRules {
@@ -166,6 +175,36 @@ impl ErasureRules {
     #[must_use]
     pub fn has_key(&self, digest: &KeyDigest) -> bool {
         self.key_rule(*digest, 0).is_some()
+    }
+
+    /// Returns the digest under which a request that ends at `end` adds a rule for a key, and the digest
+    /// that the previous request with that end has used.
+    ///
+    /// A key gets no second rule with the same end, but an outbox must learn that the key was named again.
+    /// A repetition therefore uses the next free digest after the key's own, which selects no record.
+    #[must_use]
+    pub fn next_and_last_digest(&self, digest: KeyDigest, end: u64) -> (KeyDigest, KeyDigest) {
+        let used = digests_from(digest).take_while(|it| self.key_rule(*it, end).is_some());
+        let last = used.last();
+        (last.map_or(digest, next_digest), last.unwrap_or(digest))
+    }
+
+    /// Returns whether a request with a number above `request` has named the key with this digest.
+    #[must_use]
+    pub fn has_key_after(&self, digest: KeyDigest, request: u64) -> bool {
+        let rules_of = |digest| {
+            successors(self.key_rule(digest, 0), move |it| {
+                self.key_rule(digest, it.end.checked_add(1)?)
+            })
+        };
+        let used = digests_from(digest).take_while(|it| self.has_key(it));
+        used.flat_map(rules_of).any(|it| it.request > request)
+    }
+
+    /// Returns whether a request with a number above `request` has added a range. This visits all ranges.
+    #[must_use]
+    pub fn has_range_after(&self, request: u64) -> bool {
+        self.ranges.0.iter().any(|it| it.request > request)
     }
 
     /// Returns the batch with placeholders for the selected records, or `None` if it has no such

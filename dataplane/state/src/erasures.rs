@@ -187,6 +187,15 @@ impl Erasures {
             .map(|it| &**it)
     }
 
+    /// Returns whether this history has the request with this number and id. A request whose receipt is
+    /// no longer kept is taken to be its own.
+    #[must_use]
+    pub fn has_request(&self, number: u64, id: u64) -> bool {
+        let found = self.completed.find(number, &ANY_END);
+        let found = found.or_else(|| self.pending.find(number, &ANY_END));
+        found.is_some_and(|it| it.number > number || it.id == id)
+    }
+
     fn request_count(&self) -> u64 {
         self.newest().map_or(0, |it| it.number)
     }

@@ -54,7 +54,8 @@ impl Tenant {
     }
 
     /// Returns the owner of a producer that is stored under this identity.
-    pub(crate) fn of_producer(identity: &str) -> Self {
+    #[must_use]
+    pub fn of_producer(identity: &str) -> Self {
         Self::of_identity(identity.parse::<SpiffeId>().ok().as_ref())
     }
 

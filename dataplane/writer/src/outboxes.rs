@@ -7,6 +7,7 @@
 
 mod advice;
 mod copies;
+mod erasures;
 mod flush;
 mod status;
 
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::copies::PUSHER_BYTES;
 use self::copies::RunningPushers;
+pub(crate) use self::erasures::{OutboxErasures, newest_erasure, request_number};
 use self::flush::{FlushRequests, TicketReceiver};
 use self::status::Outbox;
 use crate::memory::MemoryReservation;

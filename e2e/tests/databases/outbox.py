@@ -208,6 +208,22 @@ class OutboxTest(DatabaseTest):
         target = f"{self.dev['cluster_id']}/{stream_id}"
         return f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), '{target}', {epoch}, '{cursor}')"
 
+    def erase(self, *arguments, code=0):
+        """Erases records. The code is 4 if an outbox or a parking stream stays pending."""
+        result = self.run_command("pyramid", "stream", "erase", *arguments, "--reason=test", "--yes")
+        self.assertEqual(result.returncode, code, result)
+        return result
+
+    def erase_without_pusher(self, *arguments):
+        """Erases as a program that does not wait for the outbox, whose killed pusher would cost it 15 s."""
+        def count():
+            return len(self.pyramid("stream", "erasures", "orders", "--output=json").splitlines())
+
+        before = count()
+        erasing = self.start("pyramid", "stream", "erase", "orders", *arguments, "--reason=test", "--yes")
+        self.until("the erasure is in effect", lambda: count() > before)
+        erasing.kill()
+
     def end(self, stream="orders"):
         return self.api.get(f"/streams/{stream}").json()["next_offset"]
 

@@ -6,7 +6,7 @@ import re
 from harness import ROOT
 from outbox import TO_CONSUMER, PooledTest
 
-GUIDE = (ROOT / "docs/guides/erase-records.md").read_text().replace(" --service-account privacy", "").replace(" mailer-parked large-orders", "")
+GUIDE = (ROOT / "docs/guides/erase-records.md").read_text().replace(" --service-account privacy", "").replace(" large-orders", "")
 PERSON = "customer-4711"
 
 
@@ -31,7 +31,6 @@ class Erasure(PooledTest):
         self.follow("DELETE FROM customers")
         self.wait_sent()
         self.follow(f"--key {PERSON} --reason")
-        self.follow("value <> ''")
 
     def assert_only_events_remain(self):
         self.assertEqual({it["value"] for it in self.records("orders") if it.get("key") == PERSON}, {""})
@@ -76,6 +75,24 @@ class Erasure(PooledTest):
         self.assertEqual((self.values_from(5), len(self.lost_marks())), (["", "new"], 3))
         self.assert_only_events_remain()
 
+    def test_restore_of_the_source_takes_five_steps(self):
+        self.send("first")
+        self.order(PERSON)
+        self.order("bob")
+        backup = self.db.dump()
+        pusher = self.start_pusher()
+        self.erase_person()
+        pusher.kill()
+
+        self.db.run_script(backup)
+        self.start_pusher()
+        self.assertEqual(len(self.review()), 1)
+        self.erase_person()
+        self.assertEqual([it.get("key") for it in self.records("orders")], ["customer-17", None, "bob", PERSON, PERSON])
+        self.assert_only_events_remain()
+        receipts = map(json.loads, self.pyramid("stream", "erasures", "orders", "--output=json").splitlines())
+        self.assertEqual([[place["state"] for place in it["places"]] for it in receipts], [["complete"]] * 2)
+
     def test_erased_event_stops_only_an_older_backup_of_the_source(self):
         self.order(PERSON)
         self.send()
@@ -87,8 +104,9 @@ class Erasure(PooledTest):
         pusher.kill()
 
         self.db.run_script(newer_backup)
-        self.follow("'UTF8');")
-        self.assertEqual(self.rows(), [])
+        pusher = self.start_pusher()
+        self.wait_for_rows()
+        pusher.kill()
         self.send("new")
         self.assert_stream("", "", "new")
 
@@ -112,13 +130,16 @@ class Erasure(PooledTest):
         self.send("tea")
         self.pyramid("stream", "append", "orders", "plain", "--header=customer=4711")
         backup = self.db.dump()
+        pusher = self.start_pusher()
         self.follow("--positions found.jsonl")
-        self.follow("COPY erased")
         self.assertEqual(self.rows(), ["tea"])
+        pusher.kill()
 
         self.db.run_script(backup)
         self.assertEqual(self.rows(), ["secret", "tea"])
-        self.follow("COPY erased")
-        self.send("new")
+        self.start_pusher()
+        self.wait_for_rows("tea")
+        self.publish("new")
+        self.wait_sent()
         self.assertEqual(self.rows(), ["tea", "new"])
         self.assert_stream("", "tea", "", "new")

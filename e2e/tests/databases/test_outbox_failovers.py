@@ -195,12 +195,18 @@ class Restores(PooledTest):
         self.assert_stream("archived", "resent", "of another producer")
 
         page = (ROOT / "docs/guides/restore-records.md").read_text()
-        [script] = [it for it in re.findall(r"(?s)```sh\n(.*?)```", page) if "nowhere-else" in it]
-        result = self.run_command("bash", "-eo", "pipefail", "-c", script.replace("from=100", "from=1"), env=self.db.environment())
-        self.assertEqual(result.returncode, 0, result)
-        for name in ["resent", "nowhere else"]:
-            lines = (self.directory / f"{name.replace(' ', '-')}.jsonl").read_text().splitlines()
-            self.assertEqual([json.loads(it)["value"] for it in lines], [name])
+        [command] = [it for it in re.findall(r"(?s)```sh\n(.*?)```", page) if "nowhere-else" in it]
+        environment = self.db.environment(PYRAMID_OUTBOX_URL=f"{self.url(self.db)}?sslmode=disable")
+        result = self.run_command("sh", "-c", command, env=environment)
+        self.assertEqual(result.returncode, 3, result)
+        found = (self.directory / "nowhere-else.jsonl").read_text()
+        self.assertEqual([json.loads(it)["value"] for it in found.splitlines()], ["nowhere else"])
+
+        export = (self.directory / "lost.jsonl").read_text()
+        truncated = export[:export.rindex('{"export":"end"')]
+        for text, code, printed in [(found, 3, found), ("", 0, ""), (truncated, 1, ""), ("tea\n", 1, "")]:
+            result = self.run_command("pyramid", "outbox", "check-export", "orders", "--file=-", env=environment, input=text)
+            self.assertEqual((result.returncode, result.stdout), (code, printed), result)
 
     def test_half_loaded_dump_is_left_alone_without_a_pause(self):
         self.send("tea")
@@ -276,7 +282,7 @@ class Restores(PooledTest):
                 backup = self.db.dump()
                 self.send()
                 end = self.end()
-                self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+                self.erase_without_pusher("--key=customer-4711")
                 self.send()
                 self.assertEqual(self.end(), end)
 
@@ -305,7 +311,7 @@ class Restores(PooledTest):
         self.publish("secret", key="customer-4711")
         middle_backup = self.db.dump()
         self.send()
-        self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+        self.erase_without_pusher("--key=customer-4711")
         milk = send("milk")
         newer_backup = self.db.dump()
 
@@ -332,7 +338,7 @@ class Restores(PooledTest):
         backup = self.db.dump()
         milk = self.publish("milk")
         self.send()
-        self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+        self.erase_without_pusher("--key=customer-4711")
 
         self.db.run_script(backup)
         with self.stopped("REVIEW_NEEDED", "cannot tell which rows were sent"):
@@ -487,7 +493,7 @@ class Restores(PooledTest):
         self.send()
         self.send("tea")
         self.follow_guide("customer-4711', 'UTF8')")
-        self.pyramid("stream", "erase", "orders", "--key=customer-4711", "--reason=test", "--yes")
+        self.erase_without_pusher("--key=customer-4711")
         # A pusher that is still connected to a replaced Writer calls this, but cannot move the cursor.
         self.db.query(f"SELECT {self.next_batch(stale_cursor)}")
         self.send("milk")

@@ -15,7 +15,8 @@ LAST_BATCH = "coalesce((SELECT name FROM pyramid_outbox_last_batch('orders')), '
 NEXT_BATCH = f"pyramid_outbox_next_batch('orders', (SELECT database_id FROM pyramid_outbox_settings), 'a/7', 0, {LAST_BATCH})"
 CALLS = {
     "next_batches": f"""pyramid_outbox_next_batches(
-        '{{orders}}', ARRAY[(SELECT database_id::text FROM pyramid_outbox_settings)], '{{a/7}}', '{{0}}', ARRAY[{LAST_BATCH}], '{{t}}', 0, 1)""",
+        '{{orders}}', ARRAY[(SELECT database_id::text FROM pyramid_outbox_settings)], '{{a/7}}', '{{0}}', ARRAY[{LAST_BATCH}],
+        ARRAY['0:0'], '{{t}}', 0, 1)""",
     "records": f"pyramid_outbox_records('orders', {LAST_BATCH}, 1000000)",
     "poll": f"pyramid_outbox_poll('{{orders}}', ARRAY[{LAST_BATCH}], true)",
     "expire": f"pyramid_outbox_expire('orders', {LAST_BATCH})",

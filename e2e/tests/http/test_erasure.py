@@ -131,7 +131,6 @@ class Guide(TestCase):
         self.assertEqual(erasing.returncode, 0, notices)
         self.assertNotRegex(notices, "for copies.*crm")
         self.assertRegex(notices, "warning: subscription crm lacks .*, including a deletion event")
-        db.execute(block("sql", "value <> ''"))
         self.until("the event is parked", lambda: any(it.get("key") == CUSTOMER and not it["value"] for it in self.records("mailer-parked")))
         self.assertIn("subscription mailer has parked a deletion event in mailer-parked", self.shell(command(erase)).stderr)
         self.is_fixed.set()
@@ -148,7 +147,6 @@ class Guide(TestCase):
         self.pyramid("sub", "resume", "crm")
         erased = self.until("the events are erased", lambda: (it := self.run_command("sh", "-c", second_step)).returncode == 0 and it)
         self.assertEqual(re.findall(r"subscription (\S+) of orders is Broadcast", erased.stderr), ["crm", "relay"])
-        db.execute(block("sql", "'UTF8');").replace(CUSTOMER, PERSONAL_KEY))
         db.execute("SELECT pyramid_publish('orders', key => %s, value => %s)", [OTHER, json.dumps({"cents": 1})])
         self.until("the outbox continues", lambda: db.execute("SELECT count(*) FROM crm").fetchone() == (3,))
 

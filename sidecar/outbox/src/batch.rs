@@ -137,6 +137,12 @@ pub fn stable_id(headers: &[Header]) -> Option<&str> {
     id.filter(|_| names == [MARK_HEADER, TIME_HEADER, BATCH_HEADER])
 }
 
+/// Returns the number in the mark of a record that an outbox has sent.
+#[must_use]
+pub fn mark_of(record: &Record) -> Option<u128> {
+    parse_mark(last_header(record, MARK_HEADER)?)
+}
+
 /// Returns the number in a mark, or `None` if the text is not a UUID.
 #[must_use]
 pub fn parse_mark(text: &str) -> Option<u128> {

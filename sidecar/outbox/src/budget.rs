@@ -126,6 +126,12 @@ impl TimeBudget {
         self.debt.saturating_sub(DEBT_MAX) * self.divisor()
     }
 
+    /// Returns how long a call must wait that is to leave room for the polls and the rounds.
+    pub(crate) fn spare_delay(&mut self, now: Instant) -> Duration {
+        self.repay(now);
+        self.debt.saturating_sub(DEBT_MAX / 2) * self.divisor()
+    }
+
     fn repay(&mut self, now: Instant) {
         let repaid = now.saturating_duration_since(self.updated_at) / self.divisor();
         self.debt = self.debt.saturating_sub(repaid);

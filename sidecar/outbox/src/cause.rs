@@ -124,6 +124,7 @@ pub(crate) enum Scope {
 pub(crate) enum Reason {
     Copy,
     Doubtful,
+    Erased,
     Repeat,
     Unsure,
 }

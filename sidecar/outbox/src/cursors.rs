@@ -2,7 +2,9 @@
 //! identities have left behind. This module performs no I/O.
 
 use pyramid_protocol::limits::CURSORS_PER_STREAM_MAX;
-use pyramid_protocol::outbox::{CURSOR_PREFIX, PAUSE_CURSOR, is_outbox_cursor, is_watermark};
+use pyramid_protocol::outbox::{
+    CURSOR_PREFIX, PAUSE_CURSOR, erasure_cursor_name, is_outbox_cursor, is_watermark,
+};
 use pyramid_protocol::pb::v1::Cursor;
 
 use crate::batch;
@@ -68,17 +70,21 @@ pub(crate) fn removable(cursors: &[Cursor]) -> Vec<&Cursor> {
     old
 }
 
-/// Returns the watermarks that only the database with this cursor has used.
-pub(crate) fn watermarks_of<'a>(
+/// Returns the name of the cursor in which the database with this cursor acknowledges erasures.
+pub(crate) fn erasure_cursor_of(cursor_name: &str) -> String {
+    erasure_cursor_name(cursor_name.strip_prefix(CURSOR_PREFIX).unwrap_or_default())
+}
+
+/// Returns the other cursors that only the database with this cursor has used.
+pub(crate) fn companions_of<'a>(
     cursors: &'a [Cursor],
     cursor_name: &'a str,
 ) -> impl Iterator<Item = &'a Cursor> {
     let identity = cursor_name.strip_prefix(CURSOR_PREFIX);
-    let watermarks = cursors.iter().filter(|it| is_watermark(&it.name));
-    watermarks.filter(move |it| {
-        it.name
-            .split_once('#')
-            .is_some_and(|(_, it)| Some(it) == identity)
+    let erasure_cursor = erasure_cursor_of(cursor_name);
+    cursors.iter().filter(move |it| {
+        let owner = it.name.split_once('#').filter(|_| is_watermark(&it.name));
+        it.name == erasure_cursor || owner.is_some_and(|(_, it)| Some(it) == identity)
     })
 }
 

@@ -8,6 +8,7 @@
 //! Each argument has the exact type of its parameter, so another role cannot create an overload
 //! that matches a call better.
 
+mod erase;
 mod errors;
 mod group;
 mod quote;
@@ -28,6 +29,7 @@ use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::types::Type;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::erase::{ErasureState, KeyedRow, Part, Removal};
 use self::errors::unexpected;
 use self::group::{Answers, Group, Queue, Request};
 use self::quote::{array, literal, marks, nullable};
@@ -283,6 +285,7 @@ impl Database {
         &self,
         chain: Chain<'_>,
         cursor: String,
+        newest_erasure: Option<String>,
         wait: Option<Duration>,
     ) -> Result<Option<Found>, Problem> {
         let request = NextBatch {
@@ -290,6 +293,7 @@ impl Database {
             target: chain.target.to_owned(),
             epoch: chain.epoch.to_string(),
             cursor,
+            newest_erasure: newest_erasure.unwrap_or_default(),
         };
         let found = self.batch_requests.ask(chain.stream, request, wait).await?;
         if let Some(Successor::Batch(_)) = found.as_ref().map(|it| &it.successor) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::ledger::Ledger;
 use crate::round::Outcome;
 
 /// A standby takes over if work has waited this long, which it notices at its second poll.
@@ -46,6 +47,7 @@ pub(crate) struct TableState {
     pub(crate) needs_expiry: bool,
     /// Whether a withheld row keeps all later rows from being sent.
     pub(crate) is_stopped: bool,
+    pub(crate) erasures: Box<Ledger>,
 }
 
 /// Returns whether the database may have rows that a stream with this cursor lacks, or the stream

@@ -13,6 +13,8 @@
 //!
 //! A row that a handler publishes has a `cause`. From the `watermark` of its input, the sender sees
 //! whether the handler has published the row before, and then withholds it for a [`review`].
+//!
+//! `eraser` applies the erasures of a stream to its rows.
 
 #![warn(missing_docs)]
 
@@ -23,9 +25,11 @@ pub mod connection;
 mod cursors;
 mod database;
 mod duty;
+mod eraser;
 mod expiry;
 mod flush;
 mod flusher;
+mod ledger;
 mod poller;
 mod problem;
 mod records;
@@ -34,8 +38,10 @@ pub mod review;
 mod round;
 mod sender;
 mod shared;
+mod sighting;
 mod status;
 mod stop;
+mod stream;
 mod watermark;
 mod withheld;
 
@@ -55,6 +61,7 @@ pub use crate::batch::{is_own_record, stable_id};
 pub use crate::cause::Lineage;
 use crate::connection::{Connection, Source};
 use crate::database::Database;
+use crate::eraser::Eraser;
 use crate::poller::Poller;
 pub use crate::problem::Problem;
 use crate::reporter::Reporter;
@@ -125,7 +132,11 @@ pub fn run(
             .streams
             .iter()
             .zip(links.clone())
-            .map(|(stream, link)| Sender::new(&shared, stream.clone(), link).run().boxed())
+            .flat_map(|(stream, link)| {
+                let eraser = Eraser::new(&shared, stream.as_str(), link.clone());
+                let sender = Sender::new(&shared, stream.clone(), link, eraser.link());
+                [sender.run().boxed(), eraser.run().boxed()]
+            })
             .collect();
         let reporter = Reporter::new(&shared, &config);
         let work = join5(

@@ -19,6 +19,7 @@ pub(crate) struct RecordReader<'a> {
     route: &'a Route,
     options: read::Options,
     reader: Option<Reader>,
+    has_skipped: bool,
 }
 
 impl<'a> RecordReader<'a> {
@@ -38,7 +39,13 @@ impl<'a> RecordReader<'a> {
             route,
             options,
             reader,
+            has_skipped: false,
         })
+    }
+
+    /// Returns whether the last read has passed trimmed or lost records.
+    pub(crate) fn has_skipped(&self) -> bool {
+        self.has_skipped
     }
 
     /// Passes the next records to `visit`, with their offsets, and returns `false` at the end of the
@@ -47,6 +54,7 @@ impl<'a> RecordReader<'a> {
         &mut self,
         mut visit: impl FnMut(u64, &Record),
     ) -> Result<bool, Problem> {
+        self.has_skipped = false;
         let Some(reader) = &mut self.reader else {
             return Ok(false);
         };
@@ -67,6 +75,7 @@ impl<'a> RecordReader<'a> {
                     read::Error::NoAnswer { last } => Refusal::new(Reason::Unavailable, last),
                 };
                 let offset = offset_after_gap(&refusal).ok_or(refusal)?;
+                self.has_skipped = true;
                 visit(offset.saturating_sub(1), &Record::placeholder());
                 self.options.start = Start::Offset(Offset::new(offset));
                 self.reader = Some(Reader::new(self.route.client.clone(), self.options.clone()));

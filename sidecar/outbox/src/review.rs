@@ -29,14 +29,15 @@ use self::plan::{Settler, Step};
 pub use self::resumption::Resumption;
 use self::resumption::{Regrouper, Survey};
 use crate::batch::ROWS_MAX;
-pub use crate::batch::parse_mark;
+pub use crate::batch::{mark_of, parse_mark};
 use crate::cause::subscription_of;
 use crate::connection::Source;
 use crate::database::{Chain, Description, ReviewSession, Settlement};
 use crate::problem::Problem;
 use crate::records::RecordReader;
-use crate::sender::{History, POSITION_TTL, get_stream};
+use crate::sender::POSITION_TTL;
 use crate::shared::Route;
+use crate::stream::{History, get_stream};
 use crate::watermark::{Watermarks, several_cursor_name};
 pub use crate::withheld::Finding;
 use crate::withheld::Note;
@@ -349,6 +350,32 @@ impl<'a> Review<'a> {
         Ok(comparison.finish(end)?)
     }
 
+    /// Removes from `marks` those that the outbox has, or that the stream has from `offset` on.
+    ///
+    /// # Errors
+    ///
+    /// After a failure, only some of these marks may be removed.
+    pub async fn remove_known_marks(
+        &mut self,
+        marks: &mut BTreeSet<u128>,
+        offset: u64,
+    ) -> Result<(), Problem> {
+        // The database comes first, because a row expires only after its record is in the stream.
+        let all: Vec<_> = marks.iter().copied().collect();
+        for part in all.chunks(ROWS_MAX) {
+            for mark in self.database.find_marks(part).await? {
+                marks.remove(&mark);
+            }
+        }
+        let end = get_stream(self.stream.route).await?.next_offset;
+        let remove = |_, record: &Record| {
+            if let Some(mark) = mark_of(record) {
+                marks.remove(&mark);
+            }
+        };
+        self.stream.read(offset..end, remove).await
+    }
+
     /// Waits until no recovery can lose the records before `end`. Only then may their rows be dropped.
     async fn wait_for_archive(&self, end: u64) -> Result<(), Problem> {
         self.stream
@@ -498,6 +525,7 @@ impl<'a> Review<'a> {
             let settlements = match settler.settle(&row) {
                 step if (step == Step::Drop) != drops => [None, None],
                 Step::Drop => [Some(Settlement::Drop), None],
+                Step::Release if finding == Finding::Erased => [Some(Settlement::Revive), None],
                 Step::Release => [Some(Settlement::Release), None],
                 Step::Resume => [note, Some(Settlement::Return)],
                 Step::Keep => [note, None],

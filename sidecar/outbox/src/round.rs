@@ -99,6 +99,8 @@ pub(crate) enum Successor {
     },
     /// The database has got another identity since the last poll, or has turned out to be a new copy.
     OtherIdentity,
+    /// The unsent rows must first be checked against an erasure.
+    Erasing,
     /// A withheld row must be reviewed first.
     Stopped,
     /// Rows of the next batch were deleted or have grown, so the batch must be discarded.
@@ -219,7 +221,7 @@ impl Round {
             Event::Appended => Action::Finish(Ok(Outcome::Sent {
                 has_more: self.has_more,
             })),
-            Event::Overtaken | Event::Successor(Successor::OtherIdentity) => {
+            Event::Overtaken | Event::Successor(Successor::OtherIdentity | Successor::Erasing) => {
                 Action::Finish(Ok(Outcome::Overtaken))
             }
             event @ (Event::Offsets(_)

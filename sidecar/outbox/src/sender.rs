@@ -21,14 +21,16 @@ use tokio::time::{Instant, sleep};
 use crate::batch::{self, SentBatch, is_same_chain};
 use crate::database::{Chain, original_is_sending};
 use crate::duty::{Role, Scheduler, has_work};
+use crate::eraser::EraserLink;
 use crate::expiry::ArchiveTracker;
 use crate::poller::{Activity, LastPoll, PollerLink, StreamPoll};
 use crate::problem::{Problem, ProblemLog};
 use crate::round::{self, Action, Event, Outcome, Round};
 use crate::sender::scan::Scan;
-pub(crate) use crate::sender::target::{History, POSITION_TTL, get_stream};
+pub(crate) use crate::sender::target::POSITION_TTL;
 use crate::sender::target::{Position, Target};
 use crate::shared::{Route, Shared};
+use crate::stream::get_stream;
 
 /// The longest time between two turns, so that a pause is seen even while polls are rare.
 const TURN_INTERVAL_MAX: Duration = Duration::from_millis(2200);
@@ -79,6 +81,7 @@ pub(crate) struct Sender<'a> {
     shared: &'a Shared,
     stream: StreamName,
     poller: PollerLink,
+    eraser: EraserLink,
     target: Target,
     scheduler: Scheduler,
     has_original: watch::Receiver<Option<(u32, bool)>>,
@@ -106,13 +109,19 @@ struct SearchProgress {
 }
 
 impl<'a> Sender<'a> {
-    pub(crate) fn new(shared: &'a Shared, stream: StreamName, poller: PollerLink) -> Self {
+    pub(crate) fn new(
+        shared: &'a Shared,
+        stream: StreamName,
+        poller: PollerLink,
+        eraser: EraserLink,
+    ) -> Self {
         shared.status.add_sender(stream.as_str());
         Self {
             shared,
             has_original: shared.status.has_original(stream.as_str()),
             stream,
             poller,
+            eraser,
             target: Target::default(),
             scheduler: Scheduler::new(Instant::now()),
             is_permitted: false,
@@ -332,7 +341,9 @@ impl<'a> Sender<'a> {
                 },
                 Action::FindSuccessor(cursor) => {
                     scan.close();
-                    let found = shared.database.find_successor(chain, cursor, wait.take());
+                    let erasure = self.target.sighting().map(|it| it.newest.clone());
+                    let found =
+                        (shared.database).find_successor(chain, cursor, erasure, wait.take());
                     let Some(found) = found.await? else {
                         return Ok(TurnOutcome::Idle);
                     };
@@ -572,6 +583,9 @@ impl<'a> Sender<'a> {
                 | TurnOutcome::Round(Outcome::Overtaken),
             ) => (self.logged_state, Activity::Ready),
         };
+        if let Some(sighting) = self.target.sighting() {
+            self.eraser.observe(sighting, self.target.recent_history());
+        }
         if let Some(cursor) = cursor {
             self.poller.set_cursor(cursor);
             self.last_cursor = Some(cursor.to_owned());
@@ -601,6 +615,7 @@ impl<'a> Sender<'a> {
             .filter(|(_, since)| since.elapsed() >= EXPIRY_GRACE_PERIOD)
             .map(|(problem, _)| problem);
         let error = result.clone().err().or(warning).or(expiry_error);
+        let error = error.or_else(|| self.eraser.failure());
         self.shared
             .status
             .set_sender_status(stream, is_paused, error);

@@ -37,6 +37,8 @@ pub enum Finding {
     New,
     /// A record for the row may be erased, trimmed or lost, or may be one whose input is uncertain.
     Unknown,
+    /// The row's key is erased, and the row may be older than that erasure.
+    Erased,
     /// The row only waits behind one that has stopped the stream.
     Behind,
     /// The row is to be published again. It is released.

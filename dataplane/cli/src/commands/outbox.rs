@@ -1,25 +1,26 @@
 //! Implements `pyramid outbox review`, which asks a person about what [`Review`] finds.
 
+mod check_export;
+mod database;
 mod report;
 
 use std::io::{self, IsTerminal as _};
-use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use clap::Subcommand;
-use pyramid_outbox::connection::Source;
-use pyramid_outbox::review::{self, Answer, Choice, Choices, Finding, Plan, Progress, Review};
+use pyramid_outbox::review::{self, Answer, Choice, Choices, Finding, Plan, Review};
 use pyramid_outbox::{Problem, Route};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_telemetry::commands;
 
+use self::database::{DatabaseArgs, Steps, explain};
 use crate::backend::{Backend, BackendArgs};
 use crate::commands::stream::CursorClient;
 use crate::connection::{ChunkArgs, WriterTarget, get_stream};
 use crate::exit::{ProblemsError, UsageError};
-use crate::output::{Output, ProgressIndicator, ask, confirm, pluralize, print_notice};
+use crate::output::{Output, ask, confirm, pluralize, print_notice};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -34,6 +35,8 @@ pub(crate) struct Args {
 enum Command {
     /// Compare an outbox with its stream, settle the withheld rows, and let it send again.
     Review(ReviewArgs),
+    /// Print the exported records of an outbox that neither its database nor the stream has.
+    CheckExport(check_export::Args),
 }
 
 #[derive(Debug, clap::Args)]
@@ -51,21 +54,10 @@ struct ReviewArgs {
     #[arg(value_name = "STREAM")]
     stream: StreamName,
 
-    /// URL of the outbox's database, for a role that may `send`. Other users of the machine can see a
-    /// flag, so prefer the environment variable.
-    #[arg(
-        long,
-        env = "PYRAMID_OUTBOX_URL",
-        hide_env_values = true,
-        value_name = "URL"
-    )]
-    outbox_url: Option<String>,
+    #[command(flatten)]
+    database: DatabaseArgs,
 
-    /// Directory with that URL in the file `uri`, and optionally the database's CA in `ca.crt`.
-    #[arg(long, env = "PYRAMID_OUTBOX_DIR", value_name = "DIR")]
-    outbox_dir: Option<PathBuf>,
-
-    /// Delete these rows: `different`, `new`, `unknown`, or the mark of a row. Separate several with commas.
+    /// Delete these rows: `different`, `new`, `unknown`, `erased`, or the mark of a row. Separate several with commas.
     #[arg(long, value_name = "ROWS", value_delimiter = ',')]
     drop: Vec<Rows>,
 
@@ -106,7 +98,12 @@ struct ReviewArgs {
 }
 
 /// The findings on which a person decides.
-const UNDECIDED: [Finding; 3] = [Finding::Different, Finding::New, Finding::Unknown];
+const UNDECIDED: [Finding; 4] = [
+    Finding::Different,
+    Finding::New,
+    Finding::Unknown,
+    Finding::Erased,
+];
 
 /// A value of `--drop` or `--release`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +120,7 @@ impl FromStr for Rows {
         let rows = finding
             .map(Self::Finding)
             .or_else(|| review::parse_mark(text).map(Self::Mark));
-        rows.ok_or("expected different, new, unknown or the mark of a row")
+        rows.ok_or("expected different, new, unknown, erased or the mark of a row")
     }
 }
 
@@ -149,38 +146,25 @@ impl ReviewArgs {
         Ok(choices)
     }
 
-    /// Returns the databases to review. The variables may be meant for another of `pyramid dev`'s databases,
-    /// so the review opens the named one first, and the others only if that one lacks the stream.
-    fn sources(&self, target: &WriterTarget) -> [Vec<Source>; 2] {
-        let url = self.outbox_url.clone().map(Source::Url);
-        let named = url.or_else(|| self.outbox_dir.clone().map(Source::Directory));
-        [
-            named.into_iter().collect(),
-            target.dev_outboxes(&self.stream),
-        ]
-    }
-
     fn can_ask(&self) -> bool {
         !self.yes && !self.dry_run && io::stdin().is_terminal()
     }
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Command::Review(review_args) = args.command;
     let backend = args.backend.resolve()?;
+    let review_args = match args.command {
+        Command::Review(review_args) => review_args,
+        Command::CheckExport(args) => {
+            return Box::pin(check_export::run(args, backend, output)).await;
+        }
+    };
     let choices = review_args.choices()?;
     let is_on_cluster = matches!(backend, Backend::Cluster(_));
     let (target, stream) = backend.resolve_stream(review_args.stream.clone()).await?;
     let client = target.client().await?;
     get_stream(&client, &stream, target.access()).await?;
-    let sources = review_args.sources(&target);
-    if sources.iter().all(Vec::is_empty) {
-        let message = format!(
-            "no outbox is known for {stream}; name a stream of `pyramid dev --outbox`, or set \
-             PYRAMID_OUTBOX_URL to a URL at which this machine reaches the database"
-        );
-        return Err(UsageError(message).into());
-    }
+    let sources = review_args.database.sources(&target, &review_args.stream)?;
     let fetcher = target.fetcher(review_args.chunks.clone())?;
     let route = Route {
         stream: stream.to_string(),
@@ -384,7 +368,7 @@ impl Session<'_> {
 
     /// Clears the progress indicator, so that the next line can be printed.
     fn end_step<T>(&self, result: Result<T, Problem>) -> anyhow::Result<T> {
-        self.progress.0.lock().take();
+        self.progress.clear();
         result.map_err(explain)
     }
 }
@@ -415,33 +399,5 @@ fn find_subscription(review: &Review<'_>, name: &str) -> anyhow::Result<String> 
             "--publish-again must name one of the subscriptions that have published: {}",
             known.join(", ")
         ),
-    }
-}
-
-fn explain(problem: Problem) -> anyhow::Error {
-    let commands = (1..)
-        .zip(problem.commands)
-        .map(|(number, it)| format!("; command {number}: {it}"));
-    anyhow!(
-        "{}{}",
-        problem.message,
-        commands.collect::<Vec<_>>().concat()
-    )
-}
-
-/// Shows the current step, if there is one.
-#[derive(Default)]
-struct Steps(parking_lot::Mutex<Option<ProgressIndicator>>);
-
-impl Progress for Steps {
-    fn start(&self, step: &'static str, total: Option<u64>) {
-        self.0
-            .lock()
-            .get_or_insert_with(ProgressIndicator::steps)
-            .step(step, total);
-    }
-
-    fn advance(&self, count: u64) {
-        self.0.lock().iter().for_each(|it| it.add(count));
     }
 }

@@ -32,7 +32,7 @@ impl ErasedKeys {
                 epoch: stream.epoch,
                 offset: stream.next_offset,
             }),
-            keys: Vec::new(),
+            ..Default::default()
         };
         (stream.has_erased_keys || stream.has_forgotten_erasures).then(|| Self {
             client: client.clone(),

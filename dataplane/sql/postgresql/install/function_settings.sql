@@ -19,6 +19,7 @@ BEGIN
                 'SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan SET lock_timeout = 500 SET row_security = off')
         ) AS listed (names, settings)
         ON proname ~ ('^pyramid_(' || replace(names, 'SENDING', 'outbox_(poll|progress|claim|next_batch|next_batches|records|store_batches|discard|expire|scan'
+            || '|describe_erasures|note_erasures|list_keys|locate|erase_rows|erase_lost|find_marks'
             || '|withhold|withhold_waiting|describe|list_withheld|settle|hold|adopt)') || ')$')
         WHERE pronamespace = '@schema@'::regnamespace AND proname ~ '@names@' GROUP BY oid
     LOOP

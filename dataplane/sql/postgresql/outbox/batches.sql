@@ -124,6 +124,7 @@ END $$;
 --   other_identity  the database has been reset since the caller's last poll
 --   other_target    the outbox has sent to another stream, or only to other Writers
 --   other_stream    this stream has no chain yet, and the chain of `other_stream` has the cursor's batch
+--   erasing         the rows must first be checked against the erasure in the setting pyramid.newest_erasure
 --   stopped         a withheld row must be reviewed first
 --   older_server    a database on an older server has the same identity, and is sending
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_batch(
@@ -233,6 +234,11 @@ BEGIN
         END IF;
     ELSIF cursor_value <> '' AND NOT chain.has_had_cursor THEN
         UPDATE @schema@.pyramid_outbox_streams SET has_had_cursor = true WHERE stream = stream_name;
+    END IF;
+
+    IF @schema@.pyramid_outbox_is_erasing(chain.erasures, current_setting('pyramid.newest_erasure', true), new_target, target_epoch) THEN
+        outcome := 'erasing';
+        RETURN;
     END IF;
 
     IF base = last.number THEN

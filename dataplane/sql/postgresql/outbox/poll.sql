@@ -124,7 +124,8 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_poll(streams text[], cursors 
 RETURNS TABLE (
     stream text, database_id uuid, sender text, claimed_at timestamptz, other_server text, target text, last_batch text,
     is_at_start boolean, has_waiting boolean, needs_bound boolean, needs_expiry boolean,
-    unsent_rows bigint, oldest_age_ms bigint, lost_rows bigint, withheld_rows bigint, is_stopped boolean, copy_id integer, is_new_copy boolean
+    unsent_rows bigint, oldest_age_ms bigint, lost_rows bigint, withheld_rows bigint, is_stopped boolean, copy_id integer, is_new_copy boolean,
+    erasures jsonb
 ) STABLE LANGUAGE plpgsql AS $$
 DECLARE
     other_streams_max CONSTANT integer := 100;
@@ -153,7 +154,7 @@ BEGIN
     END IF;
     database_id := settings.database_id;
     FOR polled IN
-        SELECT listed.name, listed.place, chain.sender, chain.claimed_at, chain.other_server, chain.target,
+        SELECT listed.name, listed.place, chain.sender, chain.claimed_at, chain.other_server, chain.target, chain.erasures,
             last.name AS last_batch, last.number, last.number_bound, last.archived_at, bound.id AS id_bound,
             coalesce(last.number = chain.start_number, true) AS is_at_start,
             EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(listed.name, bound.id, 1)) AS has_waiting,
@@ -179,6 +180,7 @@ BEGIN
         claimed_at := polled.claimed_at;
         other_server := polled.other_server;
         target := polled.target;
+        erasures := polled.erasures;
         last_batch := polled.last_batch;
         is_at_start := polled.is_at_start;
         has_waiting := polled.has_waiting;

@@ -81,9 +81,9 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_delete_withheld(reason text) 
 DECLARE
     row_count bigint;
 BEGIN
-    IF (reason IN ('copy', 'doubtful', 'repeat')) IS NOT TRUE THEN
+    IF (reason IN ('copy', 'doubtful', 'erased', 'repeat')) IS NOT TRUE THEN
         RAISE invalid_parameter_value USING MESSAGE =
-            'pyramid_outbox_drop_withheld: the reason must be ''copy'', ''doubtful'' or ''repeat''. Other rows need `pyramid outbox review`';
+            'pyramid_outbox_drop_withheld: the reason must be ''copy'', ''doubtful'', ''erased'' or ''repeat''. Other rows need `pyramid outbox review`';
     END IF;
     DELETE FROM @schema@.pyramid_outbox WHERE NOT is_tracked AND id >= 1::bigint << 62 AND @schema@.pyramid_outbox_reason(id) = reason;
     GET DIAGNOSTICS row_count = ROW_COUNT;

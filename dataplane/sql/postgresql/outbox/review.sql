@@ -71,7 +71,8 @@ END $$;
 --   drop     delete the rows
 --   note     add `note` to their causes
 --   return   let them wait before all other rows, in their order. The pusher then judges them again.
---   release  the same, but the pusher sends them without a verdict
+--   release  the same, but the pusher sends them without a verdict. Rows that are withheld as `erased` stay.
+--   revive   the same, for those rows
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_settle(stream_name text, marks uuid[], action text, note jsonb) RETURNS bigint
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -84,15 +85,23 @@ BEGIN
     ELSE
         UPDATE @schema@.pyramid_outbox
         SET id = CASE WHEN action = 'note' THEN id ELSE id - (1::bigint << 62) - (5::bigint << 60) END,
-            cause = CASE action
-                WHEN 'note' THEN (cause::jsonb || jsonb_build_object('note', note))::text
-                WHEN 'release' THEN (cause::jsonb || jsonb_build_object('released', @schema@.pyramid_outbox_reason(id)))::text
+            cause = CASE
+                WHEN action = 'note' THEN (cause::jsonb || jsonb_build_object('note', note))::text
+                WHEN action <> 'return' THEN (cause::jsonb || jsonb_build_object('released', @schema@.pyramid_outbox_reason(id)))::text
                 ELSE cause END
-        WHERE mark = ANY (marks) AND (stream = stream_name AND NOT is_tracked AND id >= 1::bigint << 62) IS TRUE;
+        WHERE mark = ANY (marks) AND (stream = stream_name AND NOT is_tracked AND id >= 1::bigint << 62) IS TRUE
+            -- An erasure can withhold a row again while a person decides on it.
+            AND (action = 'revive' OR @schema@.pyramid_outbox_reason(id) <> 'erased');
     END IF;
     GET DIAGNOSTICS row_count = ROW_COUNT;
     PERFORM set_config('pyramid.is_expiring', '', true);
     RETURN row_count;
+END $$;
+
+-- Returns those of the marks whose rows the outbox has.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_find_marks(marks uuid[]) RETURNS TABLE (row_mark uuid) STABLE LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN QUERY SELECT mark FROM @schema@.pyramid_outbox WHERE mark = ANY (marks);
 END $$;
 
 -- Keeps the pusher from forming a batch until this transaction ends.

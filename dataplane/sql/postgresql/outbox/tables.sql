@@ -107,7 +107,9 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_streams', $table$(
     inherited_number_max bigint,
     -- Set when another live database has the same identity, to the age of that database's server
     -- relative to this server. The newer of the two servers stops sending.
-    other_server text CHECK (other_server IN ('older', 'newer'))
+    other_server text CHECK (other_server IN ('older', 'newer')),
+    -- How far the stream's erasures are applied to the rows. See erase.sql.
+    erasures jsonb
 )$table$);
 
 -- The records in a stream whose transactions this database has lost, in a failover or a restore. A

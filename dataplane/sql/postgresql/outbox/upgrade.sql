@@ -7,8 +7,9 @@ DECLARE
 BEGIN
     FOR attempt IN 1..attempts_max LOOP
         EXIT WHEN to_regclass('@schema@.pyramid_outbox') IS NULL OR to_regprocedure('@schema@.pyramid_outbox_enqueue()') IS NULL
-            AND (SELECT count(*) = 2 FROM pg_attribute WHERE (attrelid, attname) IN (
-                (to_regclass('@schema@.pyramid_outbox'), 'cause'), (to_regclass('@schema@.pyramid_outbox_settings'), 'is_new_copy')
+            AND (SELECT count(*) = 3 FROM pg_attribute WHERE (attrelid, attname) IN (
+                (to_regclass('@schema@.pyramid_outbox'), 'cause'), (to_regclass('@schema@.pyramid_outbox_settings'), 'is_new_copy'),
+                (to_regclass('@schema@.pyramid_outbox_streams'), 'erasures')
             ));
         BEGIN
             PERFORM set_config('lock_timeout', '300', true);
@@ -18,6 +19,7 @@ BEGIN
             ALTER TABLE IF EXISTS @schema@.pyramid_outbox_settings ADD IF NOT EXISTS identity_origin text NOT NULL DEFAULT 'revision 1',
                 ADD IF NOT EXISTS system_id bigint, ADD IF NOT EXISTS copy_id integer NOT NULL DEFAULT 0,
                 ADD IF NOT EXISTS is_new_copy boolean NOT NULL DEFAULT false;
+            ALTER TABLE IF EXISTS @schema@.pyramid_outbox_streams ADD IF NOT EXISTS erasures jsonb;
             DROP TRIGGER IF EXISTS pyramid_outbox_order ON @schema@.pyramid_outbox_queue;
             DROP TRIGGER IF EXISTS pyramid_outbox_enqueue ON @schema@.pyramid_outbox;
             PERFORM set_config('lock_timeout', lock_timeout, true);
@@ -34,7 +36,7 @@ BEGIN
     -- CREATE OR REPLACE cannot add a column to the result of a function.
     FOR outdated IN
         SELECT oid FROM pg_proc WHERE pronamespace = '@schema@'::regnamespace
-            AND proname ~ '^pyramid_outbox_(enqueue|rows|fields|records|poll)$' AND (proargnames && '{cause,withheld_rows}') IS NOT TRUE
+            AND proname ~ '^pyramid_outbox_(enqueue|rows|fields|records|poll)$' AND (proargnames && '{cause,erasures}') IS NOT TRUE
     LOOP
         EXECUTE 'DROP FUNCTION ' || outdated;
     END LOOP;

@@ -52,7 +52,8 @@ END $$;
 --
 -- The last row has no `place`. Its `has_more` says whether streams were left for the next call.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_batches(
-    streams text[], caller_ids text[], targets text[], epochs text[], cursors text[], may_wait boolean[], wait_ms integer, step_ms integer
+    streams text[], caller_ids text[], targets text[], epochs text[], cursors text[], newest_erasures text[], may_wait boolean[],
+    wait_ms integer, step_ms integer
 ) RETURNS TABLE (
     place integer, outcome text, base_name text, batch_name text, row_count bigint, bytes bigint, first_mark uuid, has_more boolean,
     oldest_number bigint, last_number bigint, other_stream text, records text
@@ -63,9 +64,11 @@ DECLARE
     ready integer;
     next record;
     batch_marks uuid[];
+    ignored text;
 BEGIN
     FOREACH ready IN ARRAY @schema@.pyramid_outbox_wait(streams, may_wait, wait_ms, step_ms) LOOP
         EXIT WHEN room_bytes < 0;
+        ignored := set_config('pyramid.newest_erasure', newest_erasures[ready], true);
         next := @schema@.pyramid_outbox_next_batch(streams[ready], caller_ids[ready]::uuid, targets[ready], epochs[ready]::numeric, cursors[ready]);
         -- A new copy's pusher must first poll, and ask the Writer. The first batch of a server always has `has_more`.
         IF next.has_more THEN

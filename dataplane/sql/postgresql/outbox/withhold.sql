@@ -2,17 +2,18 @@
 -- untracked row with an id from 2^62 on, where no search for waiting rows looks. Each reason has a range of ids:
 --   copy      the database was detached, and its original may have sent the row
 --   doubtful  the row may have been sent as a record that is erased or trimmed
+--   erased    the row's key is erased, and the row may be older than that erasure
 --   repeat    the row's handler had published for the same input before
 --   unsure    the pusher cannot tell, or the row comes after such a row. The stream gets no new batch.
 
 -- Returns the first id of the rows that are withheld for a reason.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_first_id(reason text) RETURNS bigint IMMUTABLE LANGUAGE sql AS $$
-    SELECT (63::bigint + array_position('{copy,doubtful,repeat,unsure}'::text[], reason)) << 56
+    SELECT (63::bigint + array_position('{copy,doubtful,erased,repeat,unsure}'::text[], reason)) << 56
 $$;
 
 -- Returns the reason for which the untracked row with this id is withheld.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_reason(id bigint) RETURNS text IMMUTABLE LANGUAGE sql AS $$
-    SELECT ('{copy,doubtful,repeat,unsure}'::text[])[(id >> 56) - 63]
+    SELECT ('{copy,doubtful,erased,repeat,unsure}'::text[])[(id >> 56) - 63]
 $$;
 
 -- Withholds up to 1,000 rows that are in no batch, in the given order.

@@ -603,3 +603,27 @@ fn image_with_inconsistent_erasures_is_refused() {
         assert!(State::from_image(image).is_err());
     }
 }
+
+#[test]
+fn repetition_with_the_same_end_names_its_key_again() {
+    let mut log = three_chunks();
+    let first = request(30, &[1], &[]);
+    let digest = first.key_digests[0].as_ref().try_into().unwrap();
+    let rules = |log: &TestLog| log.orders().erasures.as_ref().unwrap().rules.clone();
+    accept(&mut log, Command::Erase(first.clone()));
+    let mut previous = digest;
+    for number in 1..4 {
+        assert!(rules(&log).has_key_after(digest, number - 1));
+        assert!(!rules(&log).has_key_after(digest, number));
+        let (next, last) = rules(&log).next_and_last_digest(digest, 30);
+        assert_eq!(last, previous);
+        previous = next;
+        let repetition = stored::Erase {
+            key_digests: vec![next.to_vec().into()],
+            ..first.clone()
+        };
+        accept(&mut log, Command::Erase(repetition));
+    }
+    assert_eq!(rules(&log).next_and_last_digest(digest, 31).0, digest);
+    assert!(!rules(&log).has_range_after(0));
+}

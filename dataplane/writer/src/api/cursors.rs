@@ -25,6 +25,7 @@ use crate::log::admission::{APPEND_OVERHEAD_BYTES, Permit};
 use crate::log::appender::{AppendResult, AppenderFailure, Leadership, SessionStream};
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
+use crate::outboxes::newest_erasure;
 use crate::permissions::{Caller, Permission};
 use crate::pool::Pool;
 
@@ -209,9 +210,9 @@ pub(super) async fn list(
         let stream = state
             .stream_by_name(&name)
             .filter(|stream| caller.can_see(stream));
-        stream.map(|stream| Arc::clone(&stream.cursors))
+        stream.map(|stream| (Arc::clone(&stream.cursors), newest_erasure(stream)))
     });
-    let stored = stored.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
+    let (stored, newest_erasure) = stored.ok_or_else(|| caller.stream_not_found(name.as_str()))?;
     let mut remaining = stored
         .after(&request.after)
         .map(|(name, cursor)| pb::Cursor {
@@ -224,6 +225,7 @@ pub(super) async fn list(
     Ok(pb::ListCursorsResponse {
         cursors,
         more: remaining.next().is_some(),
+        newest_erasure,
     })
 }
 

@@ -2,23 +2,25 @@
 //!
 //! Only the digests of the keys leave this module. No refusal quotes a key.
 
+mod places;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
 use pyramid_protocol::Position;
-use pyramid_protocol::erasure::deletion_digest;
+use pyramid_protocol::erasure::{KeyDigest, deletion_digest};
 use pyramid_protocol::limits::{
     ERASURE_REASON_BYTES_MAX, ERASURE_SELECTORS_MAX, ERASURES_PER_PAGE_MAX, KEY_BYTES_MAX,
-    PENDING_ERASURES_MAX,
 };
 use pyramid_protocol::pb::stored::v1 as stored;
 use pyramid_protocol::pb::stored::v1::command::Command;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Refusal};
-use pyramid_state::{AppendRefusal, ControlOutcome, Stream};
+use pyramid_state::{AppendRefusal, ControlOutcome, ErasureRules, Stream};
 use pyramid_storage::KeyDigester;
 use tokio::time::sleep;
 
+use self::places::Places;
 use crate::api::condition::in_current_epoch;
 use crate::api::read::key_digester;
 use crate::api::streams::{
@@ -26,7 +28,9 @@ use crate::api::streams::{
 };
 use crate::member::refusals::bad_request;
 use crate::member::{Member, refusals};
+use crate::outboxes::request_number;
 use crate::permissions::{Caller, Permission};
+use crate::subscriptions::parking;
 
 /// Erasures ask for an archive round only at multiples of this running time, so that any number of
 /// them causes few uploads.
@@ -49,6 +53,7 @@ pub(super) async fn erase(
     check_reason(&request)?;
     let end = check_end(member, &stream, end)?;
     let digester = key_digester(member, &stream)?;
+    let has_other_places = places::is_linked(member, &stream);
     // A waiting call must not keep an old version of the stream in memory.
     drop(stream);
     let allowance = member.allowances.of(caller);
@@ -61,10 +66,25 @@ pub(super) async fn erase(
         bucket_keeps_versions: member.chunks.store.keeps_versions(),
         ..selectors
     };
-    let repeated = member
+    let erasures = member
         .view
-        .read(|state, _| state.stream(end.stream_id)?.erasures.clone())
-        .and_then(|erasures| erasures.repeated_by(&command));
+        .read(|state, _| state.stream(end.stream_id)?.erasures.clone());
+    let (command, repeated) = match erasures {
+        // Another place can have new copies although the stream has not changed, so only a retry of a
+        // request that is not acknowledged yet counts as the same request.
+        Some(erasures) if has_other_places => {
+            let look_up = move || {
+                let (next, last) = as_repetition(&command, &erasures.rules);
+                (next, erasures.repeated_by(&last))
+            };
+            let (next, repeated) = allowance.appends.run(look_up).await;
+            (next, repeated.filter(|id| !is_archived(member, *id)))
+        }
+        erasures => {
+            let repeated = erasures.and_then(|it| it.repeated_by(&command));
+            (command, repeated)
+        }
+    };
     let id = if let Some(id) = repeated {
         id
     } else {
@@ -80,6 +100,21 @@ pub(super) async fn erase(
     Ok(pb::EraseResponse { id })
 }
 
+/// Returns `command` with digests that have no rule yet, and as the previous request for its keys had it.
+fn as_repetition(command: &stored::Erase, rules: &ErasureRules) -> (stored::Erase, stored::Erase) {
+    let digests = command.key_digests.iter();
+    let (next, last) = digests
+        .filter_map(|it| KeyDigest::try_from(it.as_ref()).ok())
+        .map(|it| rules.next_and_last_digest(it, command.next_offset))
+        .map(|(next, last)| (Bytes::copy_from_slice(&next), Bytes::copy_from_slice(&last)))
+        .unzip();
+    let with = |key_digests| stored::Erase {
+        key_digests,
+        ..command.clone()
+    };
+    (with(next), with(last))
+}
+
 pub(super) async fn check(
     member: &Member,
     caller: &Caller,
@@ -88,33 +123,26 @@ pub(super) async fn check(
     let name = parse_name(&request.stream)?;
     member.ensure_leader().await?;
     let allowance = member.allowances.of(caller);
+    let stream_id = request.end.map(|end| end.stream_id);
+    if !request.after.is_empty() {
+        let stream = resolve(member, caller, Permission::Append, &name, stream_id)?;
+        let after = request_number(&stream, &request.after);
+        if !request.keys.is_empty() {
+            return check_keys(member, caller, &stream, request.keys, after).await;
+        }
+        caller.check(Permission::Read, &stream)?;
+        let erasures = stream.erasures.clone().unwrap_or_default();
+        let look_up = move || erasures.rules.has_range_after(after);
+        return Ok(pb::CheckErasureResponse {
+            has_later_ranges: allowance.appends.run(look_up).await,
+            ..Default::default()
+        });
+    }
     // The call visits all subscriptions, so a tenant runs one at a time.
     let _turn = allowance.steps.take_for(usize::MAX).await;
-    let stream_id = request.end.map(|end| end.stream_id);
     let stream = resolve(member, caller, Permission::Erase, &name, stream_id)?;
     let end = check_end(member, &stream, parse_end(request.end)?)?;
-    let keys = request.keys;
-    let mut was_erased = Vec::new();
-    let mut was_event_erased = Vec::new();
-    if !keys.is_empty() {
-        // The answer shows whether the stream has had a key.
-        caller.check(Permission::Read, &stream)?;
-        if keys.len() > ERASURE_SELECTORS_MAX {
-            return Err(bad_request(format!(
-                "a check may have at most {ERASURE_SELECTORS_MAX} keys; split a larger one"
-            )));
-        }
-        let mut digester = key_digester(member, &stream)?;
-        let erasures = stream.erasures.clone().unwrap_or_default();
-        let look_up = move || {
-            let has = |digest| erasures.rules.has_key(&digest);
-            let digests = keys.iter().map(|key| digester.digest(key));
-            digests
-                .map(|it| (has(it), has(deletion_digest(it))))
-                .unzip()
-        };
-        (was_erased, was_event_erased) = allowance.appends.run(look_up).await;
-    }
+    let of_keys = check_keys(member, caller, &stream, request.keys, 0).await?;
     let snapshot = member.lag_snapshot().ok_or_else(|| member.not_leader())?;
     let mut lagging = snapshot.behind(&stream, end.offset.get()).await;
     lagging.sort_by_key(|it| !it.is_delivering);
@@ -130,13 +158,55 @@ pub(super) async fn check(
         .take(LISTED_SUBSCRIPTIONS_MAX)
         .map(|it| it.name.clone())
         .collect();
+    let state = member.view.read(|state, _| state.clone());
+    let parking_streams = parking::streams_with_copies(&state, &stream);
+    let parking_streams = parking_streams.iter().map(|it| pb::ParkingStream {
+        name: it.stream.name.to_string(),
+        is_shared: it.is_shared,
+    });
     Ok(pb::CheckErasureResponse {
-        was_erased,
-        was_event_erased,
         has_subscription,
         broadcast_subscriptions,
         lagging,
         lagging_omitted: u32::try_from(omitted).unwrap_or(u32::MAX),
+        parking_streams: parking_streams.collect(),
+        ..of_keys
+    })
+}
+
+/// Returns which keys the requests with numbers above `after` have named.
+async fn check_keys(
+    member: &Member,
+    caller: &Caller,
+    stream: &Stream,
+    keys: Vec<Bytes>,
+    after: u64,
+) -> Result<pb::CheckErasureResponse, Refusal> {
+    if keys.is_empty() {
+        return Ok(pb::CheckErasureResponse::default());
+    }
+    // The answer shows whether the stream has had a key.
+    caller.check(Permission::Read, stream)?;
+    if keys.len() > ERASURE_SELECTORS_MAX {
+        return Err(bad_request(format!(
+            "a check may have at most {ERASURE_SELECTORS_MAX} keys; split a larger one"
+        )));
+    }
+    let mut digester = key_digester(member, stream)?;
+    let erasures = stream.erasures.clone().unwrap_or_default();
+    let look_up = move || {
+        let has = |digest| erasures.rules.has_key_after(digest, after);
+        let digests = keys.iter().map(|key| digester.digest(key));
+        digests
+            .map(|it| (has(it), has(deletion_digest(it))))
+            .unzip()
+    };
+    let allowance = member.allowances.of(caller);
+    let (was_erased, was_event_erased) = allowance.appends.run(look_up).await;
+    Ok(pb::CheckErasureResponse {
+        was_erased,
+        was_event_erased,
+        ..Default::default()
     })
 }
 
@@ -233,21 +303,20 @@ fn to_command(
     }
 }
 
+fn is_archived(member: &Member, index: u64) -> bool {
+    let archived = member.shipper.archived_ends();
+    archived.is_some_and(|it| it.next_index() > index)
+}
+
 /// Waits until a confirmed archive round has the entry at `index`. A retry waits for the same entry,
 /// so it succeeds even if every round takes longer than a call.
 async fn wait_until_archived(member: &Member, index: u64) -> Result<(), Refusal> {
-    let shipper = &member.shipper;
-    let is_confirmed = || {
-        shipper
-            .archived_ends()
-            .is_some_and(|it| it.next_index() > index)
-    };
     let running_ms = member.appender.running_ms().unwrap_or(0);
     sleep(Duration::from_millis(
         ARCHIVE_SLOT_MS - running_ms % ARCHIVE_SLOT_MS,
     ))
     .await;
-    if is_confirmed() || shipper.archive_now(ARCHIVE_TIMEOUT).await {
+    if is_archived(member, index) || member.shipper.archive_now(ARCHIVE_TIMEOUT).await {
         return Ok(());
     }
     Err(Refusal::unknown(
@@ -265,10 +334,14 @@ pub(super) async fn list(
     let name = parse_name(&request.stream)?;
     member.ensure_readable().await?;
     let allowance = member.allowances.of(caller);
-    let _turn = allowance.steps.take_for(PENDING_ERASURES_MAX).await;
+    // The call visits all subscriptions, so a tenant runs one at a time.
+    let _turn = allowance.steps.take_for(usize::MAX).await;
     let stream = resolve(member, caller, Permission::Erase, &name, None)?;
     let receipts = stream.erasures.iter().flat_map(|it| it.receipts());
-    let mut page = page(stream.id.get(), receipts, request.after_id);
+    let places = Places::new(member, &stream);
+    let mut page = page(stream.id.get(), receipts, request.after_id, |it| {
+        places.of(it)
+    });
     // A count shows whether a key has records.
     if !caller.can_read(&stream) {
         for erasure in &mut page.erasures {
@@ -282,6 +355,7 @@ fn page<'a>(
     stream_id: u64,
     receipts: impl Iterator<Item = &'a stored::ErasureReceipt>,
     after_id: u64,
+    places_of: impl Fn(&stored::ErasureReceipt) -> Vec<pb::ErasurePlace>,
 ) -> pb::ListErasuresResponse {
     let mut receipts: Vec<_> = receipts.filter(|it| it.id > after_id).collect();
     receipts.sort_by_key(|it| it.id);
@@ -305,6 +379,7 @@ fn page<'a>(
         erased_records: it.completed_time_ms.and(it.erased_records),
         bucket_keeps_versions: it.bucket_keeps_versions,
         spares_deletion_events: it.spares_deletion_events,
+        places: places_of(it),
     });
     pb::ListErasuresResponse {
         erasures: erasures.collect(),
@@ -325,7 +400,7 @@ mod tests {
                 ..Default::default()
             };
             let receipts: Vec<_> = extra.into_iter().chain(1..=full).map(receipt).collect();
-            let page = page(7, receipts.iter(), after_id);
+            let page = page(7, receipts.iter(), after_id, |_| Vec::new());
             let ids: Vec<_> = page.erasures.iter().map(|it| it.id).collect();
             (ids, page.more)
         };

@@ -7,6 +7,7 @@
 //! assignment may contain 1,024 of them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use pyramid_protocol::Grantee;
 use pyramid_protocol::pb::stored::v1::Subscription;
@@ -20,6 +21,9 @@ type ReaderSet = u128;
 /// The maximum number of identities and wildcards that may read a parking stream. With this limit,
 /// one pass over the readers of a source checks it.
 const PARKING_READERS_MAX: usize = ReaderSet::BITS as usize;
+
+/// The number of parking streams that an erasure covers.
+const COPY_STREAMS_MAX: usize = 100;
 
 /// The reason why the records of a stream must not be parked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -115,6 +119,56 @@ pub(crate) fn warning(state: &State, subscription: &str) -> Option<String> {
         "{other} also parks in {stream}, so delivering that stream repeats records for one of the \
          two; give each subscription its own parking stream"
     ))
+}
+
+/// A stream that may have parked copies of another stream's records.
+pub(crate) struct CopyStream<'a> {
+    pub(crate) stream: &'a Arc<Stream>,
+    /// Whether it may also have copies of unrelated streams.
+    pub(crate) is_shared: bool,
+}
+
+/// Returns the streams in which subscriptions park the records of `source`, and then those in which they
+/// park the copies.
+pub(crate) fn streams_with_copies<'a>(state: &'a State, source: &Stream) -> Vec<CopyStream<'a>> {
+    let own = namespace(source.name.as_str());
+    let target_of = |it: &'a Arc<Subscription>| {
+        let name = it.parking.as_ref().map(|parking| &parking.stream);
+        let name = name.filter(|name| namespace(name) == own)?;
+        let target = state.stream_by_name(&name.parse().ok()?)?;
+        // Any tenant can name any stream.
+        (namespace(&it.name) == own || can_park_in(it, target)).then_some((it, target))
+    };
+    let parkers: Vec<_> = state.subscriptions("").filter_map(target_of).collect();
+    let mut names = vec![source.name.as_str()];
+    let mut found: Vec<CopyStream<'a>> = Vec::new();
+    let mut index = 0;
+    while let Some(name) = names.get(index).copied() {
+        index += 1;
+        let readers = parkers
+            .iter()
+            .filter(|it| it.0.stream_index(name).is_some());
+        for &(_, stream) in readers {
+            if found.len() < COPY_STREAMS_MAX && !names.contains(&stream.name.as_str()) {
+                names.push(stream.name.as_str());
+                found.push(CopyStream {
+                    stream,
+                    is_shared: false,
+                });
+            }
+        }
+    }
+    let mut unshared = BTreeSet::from([source.name.as_str()]);
+    for copies in &mut found {
+        let stream = copies.stream;
+        let own = parkers.iter().filter(|it| it.1.id == stream.id);
+        let mut sources = own.flat_map(|it| &it.0.streams);
+        copies.is_shared = sources.any(|it| !unshared.contains(it.as_str()));
+        if !copies.is_shared {
+            unshared.insert(stream.name.as_str());
+        }
+    }
+    found
 }
 
 /// Returns the subscriptions in the namespace of `subscription` whose parking stream is `stream`.

@@ -956,7 +956,7 @@ async fn erasure_responses(tenant: &Tenant, name: &str, stream_id: Option<u64>) 
     let check = pb::CheckErasureRequest {
         stream: name.into(),
         end: erase.end,
-        keys: Vec::new(),
+        ..Default::default()
     };
     let trim = pb::CheckTrimRequest {
         stream: name.into(),

@@ -334,7 +334,7 @@ async fn split_at_the_limit_is_all_or_nothing() {
             .unwrap()
             .into_inner();
         let cursors = all[first..first + CURSORS_PER_PAGE_MAX].to_vec();
-        assert_eq!(page, pb::ListCursorsResponse { cursors, more });
+        assert_eq!((page.cursors, page.more), (cursors, more));
     }
     let removed = client
         .change_cursors(change(Change::Remove("c".into())))

@@ -328,6 +328,7 @@ async fn only_an_eraser_erases_and_lists() {
             stream: "a".into(),
             end,
             keys,
+            after: String::new(),
         };
         let checked = calls.check_erasure(check(Vec::new())).await.err();
         for status in [erased.err(), checked, calls.list_erasures(list).await.err()] {
@@ -336,6 +337,14 @@ async fn only_an_eraser_erases_and_lists() {
         // Only an eraser that may also read learns which keys were erased.
         let status = calls.check_erasure(check(vec!["x".into()])).await;
         assert_eq!(refusal(status.unwrap_err()).reason(), Reason::Denied);
+        // An outbox asks with the permissions to append and to read.
+        let of_outbox = pb::CheckErasureRequest {
+            after: "0:0".into(),
+            ..check(vec!["x".into()])
+        };
+        let status = calls.check_erasure(of_outbox).await.err();
+        let denial = expected.is_none().then_some(Reason::Denied);
+        assert_eq!(status.map(|it| refusal(it).reason()), denial);
     }
     writer.stop().await;
 }

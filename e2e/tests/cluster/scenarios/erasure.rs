@@ -30,8 +30,6 @@ pub(crate) async fn only_an_eraser_erases_a_customer(cluster: &Cluster) -> anyho
 
     for block in GUIDE.split("```sh\n").skip(1) {
         let script = block.split("```").next().unwrap_or_default();
-        // The database tests run the commands for an outbox.
-        let script = script.split("jq -r").next().unwrap_or_default();
         let script = script.replace(" --reason ", " --yes --reason ");
         alice.shell(cluster, &format!("set -e\n{script}")).await?;
     }

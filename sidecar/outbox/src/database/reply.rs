@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::{Header, Record};
 use pyramid_sql::REVISION;
+use serde::de::DeserializeOwned;
 use tokio_postgres::SimpleQueryRow;
 
 use super::errors::{outdated, unexpected};
@@ -119,6 +120,7 @@ pub(super) fn parse_successor(
         "vanished" => Ok(Successor::CursorVanished {
             first: text("base_name")?,
         }),
+        "erasing" => Ok(Successor::Erasing),
         "stopped" => Ok(Successor::Stopped),
         "other_identity" => Ok(Successor::OtherIdentity),
         "other_target" => Err(Problem::new(
@@ -167,6 +169,16 @@ pub(super) fn flag(row: &SimpleQueryRow, column: &str) -> Result<bool, Problem> 
     Ok(optional::<char>(row, column)? == Some('t'))
 }
 
+/// Parses a column with JSON. NULL is the default value.
+pub(super) fn json<T: DeserializeOwned + Default>(
+    row: &SimpleQueryRow,
+    column: &str,
+) -> Result<T, Problem> {
+    let text = row.try_get(column).map_err(|_| unexpected(column))?;
+    let parsed = text.map_or_else(|| Ok(T::default()), serde_json::from_str);
+    parsed.map_err(|_| unexpected(column))
+}
+
 pub(super) fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStream, Problem> {
     let stream: String = required(row, "stream")?;
     let backlog = match optional(row, "unsent_rows")? {
@@ -200,6 +212,7 @@ pub(super) fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStr
             needs_bound: flag(row, "needs_bound")?,
             needs_expiry: flag(row, "needs_expiry")?,
             is_stopped: flag(row, "is_stopped")?,
+            erasures: json(row, "erasures").unwrap_or_default(),
         },
         backlog,
         warning,

@@ -17,6 +17,7 @@ pub(super) struct NextBatch {
     pub(super) target: String,
     pub(super) epoch: String,
     pub(super) cursor: String,
+    pub(super) newest_erasure: String,
 }
 
 /// What follows a value of the cursor.
@@ -35,12 +36,13 @@ impl Request for NextBatch {
         let may_wait = |it: &Pending<Self>| it.waits_until.is_some().to_string();
         let may_wait: Vec<_> = group.requests.iter().map(may_wait).collect();
         format!(
-            "{}, {}, {}, {}, {}, ARRAY[{}], {}, {}",
+            "{}, {}, {}, {}, {}, {}, ARRAY[{}], {}, {}",
             column(group, |it| &it.stream),
             column(group, |it| &it.request.database_id),
             column(group, |it| &it.request.target),
             column(group, |it| &it.request.epoch),
             column(group, |it| &it.request.cursor),
+            column(group, |it| &it.request.newest_erasure),
             may_wait.join(", "),
             group.wait.as_millis(),
             group.step.as_millis()

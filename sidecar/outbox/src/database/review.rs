@@ -48,6 +48,8 @@ pub(crate) enum Settlement {
     Note(Note),
     Return,
     Release,
+    /// Releases rows that are withheld as erased.
+    Revive,
 }
 
 pub(crate) struct ReviewSession {
@@ -158,13 +160,32 @@ impl ReviewSession {
             Settlement::Note(note) => ("note", Some(note)),
             Settlement::Return => ("return", None),
             Settlement::Release => ("release", None),
+            Settlement::Revive => ("revive", None),
         };
         let note = literal(&serde_json::json!(note).to_string());
+        let row_count = rows.len();
         let rows = marks(rows.iter().copied().map(batch::format_mark));
         let stream = literal(stream);
         let action = literal(action);
         let arguments = format!("{stream}, {rows}, {action}, {note}::pg_catalog.jsonb");
-        self.call("settle", &arguments).await.map(drop)
+        let row = self.call_once("settle", &arguments).await?;
+        // An erasure has deleted a row that was to be sent, or has withheld it again.
+        let is_release = matches!(settlement, Settlement::Release | Settlement::Revive);
+        if is_release && required::<usize>(&row, "pyramid_outbox_settle")? < row_count {
+            return Err(Problem::changed_during_review());
+        }
+        Ok(())
+    }
+
+    /// Returns those of the marks whose rows the outbox has.
+    pub(crate) async fn find_marks(&mut self, wanted: &[u128]) -> Result<Vec<u128>, Problem> {
+        let wanted = marks(wanted.iter().copied().map(batch::format_mark));
+        let parse = |row| {
+            let mark = batch::parse_mark(&required::<String>(row, "row_mark")?);
+            mark.ok_or_else(|| unexpected("row_mark"))
+        };
+        let rows = self.call("find_marks", &wanted).await?;
+        rows.iter().map(parse).collect()
     }
 
     /// Stores batches after their bases, and returns how many of their records have no row.

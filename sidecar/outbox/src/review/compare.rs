@@ -160,7 +160,7 @@ impl<'a> Comparison<'a> {
         let cause = row
             .cause
             .as_ref()
-            .filter(|_| is_of_handler || verdict != Verdict::New);
+            .filter(|_| is_of_handler || (verdict != Verdict::New && row.reason != Reason::Erased));
         let is_superseded = cause.is_some_and(|it| {
             self.coverage
                 .is_superseded(it, row.reason == Reason::Repeat)
@@ -169,16 +169,18 @@ impl<'a> Comparison<'a> {
             id: row.id,
             mark: row.mark,
             key: key_id(&row.key_hash),
-            finding: if row.reason == Reason::Doubtful {
-                Finding::Unknown
-            } else {
-                Finding::New
+            finding: match row.reason {
+                Reason::Doubtful => Finding::Unknown,
+                Reason::Erased => Finding::Erased,
+                Reason::Copy | Reason::Repeat | Reason::Unsure => Finding::New,
             },
             is_overtaken: false,
             stop: match (row.reason, verdict) {
                 (Reason::Unsure, Verdict::Unsure | Verdict::OtherDatabase) => Stop::Cause,
                 (Reason::Unsure, Verdict::New | Verdict::Repeat) => Stop::Behind,
-                (Reason::Copy | Reason::Doubtful | Reason::Repeat, _) => Stop::None,
+                (Reason::Copy | Reason::Doubtful | Reason::Erased | Reason::Repeat, _) => {
+                    Stop::None
+                }
             },
         };
         if let Some(cause) = cause.filter(|_| verdict == Verdict::OtherDatabase) {

@@ -202,7 +202,7 @@ impl<'a> Settler<'a> {
             Finding::Identical | Finding::Superseded => Some(Choice::Drop),
             Finding::Again => Some(Choice::Release),
             Finding::Behind => None,
-            Finding::Different | Finding::New | Finding::Unknown => {
+            Finding::Different | Finding::New | Finding::Unknown | Finding::Erased => {
                 choices.by_finding.get(&row.finding).copied()
             }
         };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_client::{AppendSession, append};
+use pyramid_client::AppendSession;
 use pyramid_protocol::outbox::{CURSOR_PREFIX, PAUSE_CURSOR};
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_protocol::pb::v1::{self as pb, Reason};
@@ -14,6 +14,8 @@ use crate::cursors::{self, Pause};
 use crate::problem::{Problem, ProblemLog};
 use crate::round::Event;
 use crate::shared::Route;
+use crate::sighting::Sighting;
+use crate::stream::{History, cursor_update, get_stream, new_session};
 use crate::watermark::Watermarks;
 
 /// The age at which the stream's cursors are read again, which reveals a pause or a recovery.
@@ -27,26 +29,6 @@ pub(super) enum Position {
     Paused,
     /// The value of the cursor. As in the Writer's protocol, it is empty if the cursor is missing.
     At(String),
-}
-
-/// The identity of the stream that currently has the name, and the Writer's epoch.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct History {
-    /// `CLUSTER_ID/STREAM_ID`, which no recovery changes.
-    pub(crate) target: String,
-    pub(crate) epoch: u64,
-    stream_id: u64,
-}
-
-impl History {
-    pub(crate) fn new(info: &pb::StreamInfo) -> Self {
-        let digits = info.cluster_id.iter().map(|byte| format!("{byte:02x}"));
-        Self {
-            target: format!("{}/{}", digits.collect::<Vec<_>>().concat(), info.stream_id),
-            epoch: info.epoch,
-            stream_id: info.stream_id,
-        }
-    }
 }
 
 /// The cached result of listing the stream's cursors.
@@ -67,6 +49,8 @@ pub(super) struct Target {
     history: History,
     /// The watermarks as of the listed position.
     watermarks: Watermarks,
+    /// What the last listing has shown about erasures.
+    sighting: Option<Sighting>,
     pause: Pause,
     refusals: ProblemLog,
     /// The append session, and the time of its last use.
@@ -93,6 +77,16 @@ impl Target {
 
     pub(super) fn watermarks(&self) -> &Watermarks {
         &self.watermarks
+    }
+
+    /// Returns the history if it was read with the last listing.
+    pub(super) fn recent_history(&self) -> Option<&History> {
+        let listing = self.listing.as_ref().filter(|it| it.has_history);
+        listing.map(|_| &self.history)
+    }
+
+    pub(super) fn sighting(&self) -> Option<&Sighting> {
+        self.sighting.as_ref()
     }
 
     pub(super) fn last_value(&self) -> Option<&str> {
@@ -136,23 +130,26 @@ impl Target {
 
     async fn list(&mut self, route: &Route, with_history: bool) -> Result<Position, Problem> {
         self.listing = None;
-        let expires_at = Instant::now() + POSITION_TTL;
+        let started_at = Instant::now();
+        let expires_at = started_at + POSITION_TTL;
         let mut has_history = with_history || self.pause != Pause::Off;
-        let listed = loop {
+        let page = loop {
             if has_history {
                 self.history = History::new(&get_stream(route).await?);
             }
-            let listed = route.client.list_cursors(&route.stream).await?;
-            let shows_pause = listed.iter().any(|it| it.name == PAUSE_CURSOR);
+            let page = route.client.list_cursor_pages(&route.stream).await?;
+            let shows_pause = page.cursors.iter().any(|it| it.name == PAUSE_CURSOR);
             if !shows_pause && self.pause == Pause::Off {
-                break listed;
+                break page;
             }
             if has_history {
-                self.update_pause(route, &listed).await?;
-                break listed;
+                self.update_pause(route, &page.cursors).await?;
+                break page;
             }
             has_history = true;
         };
+        self.sighting = Some(Sighting::new(&page, &self.cursor_name, started_at));
+        let listed = page.cursors;
         self.watermarks = Watermarks::new(&listed);
         let value = cursors::value_of(&listed, &self.cursor_name);
         self.last_value = (!self.cursor_name.is_empty()).then(|| value.clone());
@@ -303,8 +300,8 @@ async fn remove_old_cursor(route: &Route) -> Result<(), Problem> {
     for cursor in cursors::removable(&listed) {
         // The Writer refuses to remove a cursor of another owner, so try each candidate.
         if remove(cursor).await.is_ok() {
-            for watermark in cursors::watermarks_of(&listed, &cursor.name) {
-                remove(watermark).await.ok();
+            for companion in cursors::companions_of(&listed, &cursor.name) {
+                remove(companion).await.ok();
             }
             let stream = route.stream.as_str();
             let value = cursor.value.as_str();
@@ -314,29 +311,4 @@ async fn remove_old_cursor(route: &Route) -> Result<(), Problem> {
         }
     }
     Ok(())
-}
-
-fn new_session(route: &Route) -> AppendSession {
-    let options = append::Options {
-        in_flight_max: 1,
-        // A refused batch should wait in the database, where it takes no memory from other streams.
-        resend: false,
-        ..append::Options::default()
-    };
-    AppendSession::new(route.client.clone(), options)
-}
-
-fn cursor_update(name: &str, base: String, next: String) -> pb::CursorUpdate {
-    pb::CursorUpdate {
-        name: name.to_owned(),
-        base,
-        next,
-        ..pb::CursorUpdate::default()
-    }
-}
-
-pub(crate) async fn get_stream(route: &Route) -> Result<pb::StreamInfo, Problem> {
-    let stream = route.stream.clone();
-    let info = route.client.get_stream(pb::GetStreamRequest { stream });
-    Ok(info.await?)
 }

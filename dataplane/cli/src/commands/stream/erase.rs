@@ -1,9 +1,10 @@
 //! Implements `pyramid stream erase`.
 //!
-//! It counts the records of all streams and asks, before it erases from any. It then erases the copies
-//! that subscriptions were about to make. Its standard output has no key, because it is often kept as a
-//! receipt.
+//! It counts the records of all streams and asks, before it erases from any. It adds their parking
+//! streams by itself. It then waits for the outboxes, and erases the copies that pushers were about to
+//! make. Its standard output has no key, because it is often kept as a receipt.
 
+mod parked;
 mod selectors;
 mod target;
 
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use clap::ArgGroup;
 use clap::builder::NonEmptyStringValueParser;
 use pyramid_protocol::limits::ERASED_DELIVERY_TIME_MAX;
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::pb::v1::{self as pb, PlaceState};
 use pyramid_protocol::{StreamName, key};
 use pyramid_telemetry::commands::Command;
 use serde_json::json;
@@ -24,8 +25,10 @@ use tokio::time::{Instant, sleep};
 
 use self::selectors::{RangeArg, parse_keys, parse_positions};
 use self::target::{KeyCount, KeyCounts, Target};
+use super::places;
 use crate::backend::BackendArgs;
 use crate::connection::ChunkArgs;
+use crate::exit::IncompleteError;
 use crate::files::InputFile;
 use crate::output::{Output, confirm, ignore_closed, pluralize, print_notice};
 use crate::records::key::parse_flag;
@@ -55,13 +58,15 @@ The command counts the records, and fails if no key has any. It keeps each key's
 record with the key and an empty value. Consumers need that event to delete their own copies, also
 after a restore from a backup. It is safe to repeat.
 
-Name parking streams and the outputs of relays too. The command then waits for up to 35 s for the
-subscriptions that are just delivering the records, and erases their copies.
+The erasure also covers Pyramid's own copies: parked records, and the rows of outboxes. The command
+exits with 4 if such a place needs your attention, and names it. Name the outputs of relays and of
+other handlers yourself. The command waits for up to 15 s for outboxes, and for up to 35 s for the
+subscriptions that are just delivering the records.
 
 An erasure cannot be undone. The records lose their values, keys and headers, and keep their offsets
 and times. They are unreadable at once, and `pyramid stream erasures` shows when their bytes are
 gone. Records that are appended after the command has ended are not erased, and neither are
-copies in other streams or in databases.")]
+the copies that your applications have made.")]
 pub(super) struct Args {
     /// The names of the streams.
     #[arg(value_name = "STREAM", required = true)]
@@ -114,7 +119,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let preparing = Box::pin(prepare(&args, backend));
-    let (mut targets, mut keys) = preparing.await.context(NOTHING_ERASED)?;
+    let (mut targets, mut keys, mut omitted) = preparing.await.context(NOTHING_ERASED)?;
     if !args.yes {
         ask(&targets, &keys).await?;
     }
@@ -131,8 +136,9 @@ pub(super) async fn run(
     }
     for target in &mut targets {
         let later = target.later_records(&mut keys.clone()).await?;
-        // A copy of a record that is selected by its offset cannot be recognized.
-        let may_have_copies = has_ranges && later.offsets.end > target.first_end();
+        // Only a parked copy of a record that is selected by its offset can be recognized.
+        let may_have_copies =
+            has_ranges && target.originals.is_empty() && later.offsets.end > target.first_end();
         let later_records = later
             .found
             .as_ref()
@@ -151,14 +157,34 @@ pub(super) async fn run(
     for target in targets.iter().filter(|it| !it.includes_deletion_events) {
         warn_of_parked_events(target).await?;
     }
-    let mut names = targets.iter().map(|it| it.name.as_str());
+    for target in &targets {
+        let pending = target
+            .outboxes
+            .iter()
+            .filter(|it| places::needs_attention(it));
+        omitted.extend(pending.map(|it| places::describe(&target.name, it)));
+    }
+    for place in &omitted {
+        print_notice(&format!("warning: {place}"));
+    }
+    let named = targets.iter().filter(|it| !it.is_added);
+    let mut names = named.map(|it| it.name.as_str());
     let list = Command::new("stream erasures", names.next().unwrap_or_default());
     let advice = format!(
         "No selected record is readable now, but the erasure is not complete until {} shows a time \
          under COMPLETED",
         names.fold(list, Command::operand)
     );
-    output.advise([advice], None::<()>)
+    ignore_closed(output.advise([advice], None::<()>))?;
+    if omitted.is_empty() {
+        return Ok(());
+    }
+    let count = pluralize(omitted.len() as u64, "place");
+    let message = format!(
+        "the records are erased from the named streams, but {count} may still have copies; see \
+         docs/guides/erase-records.md#if-a-place-is-pending"
+    );
+    Err(IncompleteError(message).into())
 }
 
 fn print_result(
@@ -179,18 +205,29 @@ fn print_result(
         Some(count) => text += &format!("; keeping {}", pluralize(count, "deletion event")),
         None => text += "; keeping any deletion events",
     }
+    let outboxes = target
+        .outboxes
+        .iter()
+        .filter(|it| !places::needs_attention(it));
+    let lines = [text]
+        .into_iter()
+        .chain(outboxes.map(|it| places::describe(name, it)));
     let json = json!({
         "stream": name.as_str(), "ids": target.ids, "next_offset": end,
         "matching_records": target.matches(), "later_records": later_records,
         "deletion_event_count": events,
+        "outboxes": target.outboxes.iter().map(places::to_json).collect::<Vec<_>>(),
     });
-    ignore_closed(output.print(&text, &json))?;
+    ignore_closed(output.print_all(lines, [json]))?;
     warn_of_later_records(name, later_records);
     Ok(())
 }
 
-/// Makes all checks, and returns the streams to erase from.
-async fn prepare(args: &Args, backend: BackendArgs) -> anyhow::Result<(Vec<Target>, KeyCounts)> {
+/// Makes all checks, and returns the streams to erase from, and why any parking stream is left out.
+async fn prepare(
+    args: &Args,
+    backend: BackendArgs,
+) -> anyhow::Result<(Vec<Target>, KeyCounts, Vec<String>)> {
     let (mut keys, ranges) = read_selectors(args)?;
     let mut targets: Vec<Target> = Vec::new();
     for name in &args.names {
@@ -205,12 +242,16 @@ async fn prepare(args: &Args, backend: BackendArgs) -> anyhow::Result<(Vec<Targe
     for target in &mut targets {
         target.found = (keys.is_empty() && target.ranges.is_empty()).then(Default::default);
     }
+    let omitted = Box::pin(count_with_parking_streams(
+        args,
+        &backend,
+        &mut targets,
+        &mut keys,
+    ));
+    let omitted = omitted.await?;
     let mut earlier = BTreeSet::new();
     let mut repeated = BTreeSet::new();
     if !args.no_count {
-        for target in &mut targets {
-            target.count(&mut keys).await?;
-        }
         // A repeated erasure finds no record either, but the Writer knows its keys.
         let unmatched = keys
             .iter()
@@ -229,13 +270,71 @@ async fn prepare(args: &Args, backend: BackendArgs) -> anyhow::Result<(Vec<Targe
         warn_of_parked_events(target).await?;
         warn_of_absent_pods(target).await?;
     }
-    for target in targets.iter().filter(|it| it.ranges.is_empty()) {
+    for target in targets
+        .iter()
+        .filter(|it| it.ranges.is_empty() && !it.is_added)
+    {
         if target.is_empty() && !repeated.contains(&target.name) {
             print_notice(&format!("warning: no record of {} matches", target.name));
         }
     }
     targets.iter_mut().for_each(warn_of_missing_events);
-    Ok((targets, keys))
+    Ok((targets, keys, omitted))
+}
+
+/// Counts the records of the named streams, and adds their parking streams. No parking stream keeps the
+/// named streams from being erased, so this returns why any is left out.
+async fn count_with_parking_streams(
+    args: &Args,
+    backend: &BackendArgs,
+    targets: &mut Vec<Target>,
+    keys: &mut KeyCounts,
+) -> anyhow::Result<Vec<String>> {
+    let mut parking: Vec<pb::ParkingStream> = Vec::new();
+    for found in targets.iter().flat_map(|it| &it.parking_streams) {
+        match parking.iter_mut().find(|it| it.name == found.name) {
+            Some(known) => known.is_shared &= found.is_shared,
+            None => parking.push(found.clone()),
+        }
+    }
+    let mut originals: Vec<_> = targets.iter().map(Target::original).collect();
+    for target in targets.iter_mut().filter(|_| !args.no_count) {
+        if parking.iter().any(|it| it.name == target.name.as_str()) {
+            target.originals.clone_from(&originals);
+        }
+        target.count(keys).await?;
+    }
+    parking.retain(|found| targets.iter().all(|it| it.name.as_str() != found.name));
+    originals = targets.iter().map(Target::original).collect();
+    let has_ranges = targets.iter().any(|it| !it.ranges.is_empty());
+    let mut omitted = Vec::new();
+    for pb::ParkingStream { name, is_shared } in parking {
+        let adding = async {
+            ensure!(
+                !args.no_count || !(is_shared || has_ranges),
+                "only a count can find the copies there, so leave out --no-count"
+            );
+            let opening = Target::open(backend.clone(), name.parse()?, args.chunks.clone());
+            let mut target = Box::pin(opening).await?;
+            target.is_added = true;
+            target.includes_deletion_events = args.include_deletion_events;
+            target.originals.clone_from(&originals);
+            if !args.no_count {
+                target.count(keys).await?;
+            }
+            Ok(target)
+        };
+        match Box::pin(adding).await {
+            Ok(target) => {
+                originals.push(target.original());
+                targets.push(target);
+            }
+            Err(error) => omitted.push(format!(
+                "the parking stream {name} is not erased: {error:#}"
+            )),
+        }
+    }
+    Ok(omitted)
 }
 
 fn read_selectors(args: &Args) -> anyhow::Result<(KeyCounts, Vec<RangeArg>)> {
@@ -313,7 +412,8 @@ fn check_matches(
     }
     // An offset is known to exist, even if its record is erased or trimmed.
     let is_found = |it: &Target| !it.is_empty() || !it.ranges.is_empty();
-    let names: Vec<_> = targets.iter().map(|it| it.name.as_str()).collect();
+    let named = targets.iter().filter(|it| !it.is_added);
+    let names: Vec<_> = named.map(|it| it.name.as_str()).collect();
     let abandoned = if targets.iter().any(Target::was_recovered) {
         ", or abandoned by a recovery; see `pyramid verify --after-recovery`"
     } else {
@@ -353,7 +453,8 @@ async fn check_events_are_delivered(target: &Target) -> anyhow::Result<()> {
 }
 
 /// Erases from all streams. A pusher that has read a selected record can still park or relay it into
-/// another of the streams, so this waits for such pushers, and erases from each stream that has got one.
+/// another of the streams, and an outbox can still send a row that it has fetched. So this waits for such
+/// pushers, and erases from each stream that has got a copy.
 async fn erase_with_copies(
     targets: &mut [Target],
     keys: &mut KeyCounts,
@@ -362,13 +463,26 @@ async fn erase_with_copies(
     for target in &mut *targets {
         target.erase(keys, reason).await?;
     }
-    // A copy of a record that is selected by its offset cannot be recognized.
-    let stream_count = if keys.is_empty() { 1 } else { targets.len() };
-    let mut sources: Vec<_> = (0..targets.len()).collect();
-    for _ in 1..stream_count.min(CHAIN_STREAMS_MAX) {
+    for target in &mut *targets {
+        target.wait_for_outboxes(&[PlaceState::Checking]).await?;
+    }
+    // Only a parked copy of a record that is selected by its offset can be recognized.
+    let has_parking = targets.iter().any(|it| !it.originals.is_empty());
+    let may_get_copies = targets.len() > 1 && (has_parking || !keys.is_empty());
+    let has_outbox = targets.iter().any(|it| !it.outboxes.is_empty());
+    let round_count = match may_get_copies {
+        true => targets.len().min(CHAIN_STREAMS_MAX) - 1,
+        false => usize::from(has_outbox),
+    };
+    let mut sources: Vec<_> = (0..targets.len()).filter(|_| may_get_copies).collect();
+    for _ in 0..round_count {
         wait_for_copies(sources.iter().filter_map(|it| targets.get(*it))).await?;
         sources.clear();
+        let originals: Vec<_> = targets.iter().map(Target::original).collect();
         for (index, target) in targets.iter_mut().enumerate() {
+            if !target.originals.is_empty() {
+                target.originals.clone_from(&originals);
+            }
             let later = target.later_records(keys).await?;
             let needs_erasure = later.found.as_ref().is_none_or(|it| it.matches > 0);
             if target.extend(later) {
@@ -379,6 +493,10 @@ async fn erase_with_copies(
                 target.erase(keys, reason).await?;
             }
         }
+    }
+    for target in targets.iter_mut().filter(|it| !it.outboxes.is_empty()) {
+        let busy = [PlaceState::Checking, PlaceState::Erasing];
+        target.wait_for_outboxes(&busy).await?;
     }
     Ok(())
 }

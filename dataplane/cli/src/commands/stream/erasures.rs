@@ -1,14 +1,17 @@
 //! Implements `pyramid stream erasures`, which prints the receipts of erasures.
 
+use std::collections::BTreeSet;
+
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::{Value, json};
 
+use super::places;
 use crate::backend::BackendArgs;
 use crate::connection::{explain, get_stream};
 use crate::output::{Output, format_table, format_time, pluralize};
 
-const HEADING: [&str; 9] = [
+const HEADING: [&str; 10] = [
     "STREAM",
     "ID",
     "REQUESTED",
@@ -16,6 +19,7 @@ const HEADING: [&str; 9] = [
     "COMPLETED",
     "REMAINS",
     "REASON",
+    "PLACES",
     "END",
     "RECORDS",
 ];
@@ -29,7 +33,8 @@ Examples:
   pyramid stream erasures orders
 
 An erasure is complete once no byte of its records is left in the object store or in a replica's
-files. The number of records appears then, if you may read the stream. The list has all pending
+files, and all of its PLACES are complete too: the parking streams and the outboxes that may have
+copies. The number of records appears then, if you may read the stream. The list has all pending
 erasures and the last 1,000 complete ones of each stream. REMAINS shows whether an erasure has left
 the deletion events of its keys, which have nothing but the key.")]
 pub(super) struct Args {
@@ -51,6 +56,10 @@ pub(super) async fn run(
         let client = target.client().await?;
         let listed = client.list_erasures(name.as_str()).await;
         let listed = listed.map_err(|error| explain(&name, access, error))?;
+        let all_places = listed.iter().flat_map(|it| &it.places);
+        let pending = all_places.filter(|it| it.state() != pb::PlaceState::Complete);
+        let pending: BTreeSet<_> = pending.map(|it| places::describe(&name, it)).collect();
+        notes.extend(pending);
         receipts.extend(listed.into_iter().map(|it| (name.clone(), it)));
         let progress = get_stream(&client, &name, access).await?.erasure;
         notes.extend(progress.map(|it| format!("{name}: {}", progress_text(&it))));
@@ -76,7 +85,7 @@ pub(super) async fn run(
 fn receipt_row(stream: &StreamName, erasure: &pb::Erasure) -> Vec<String> {
     let end = erasure.end.unwrap_or_default();
     // A row is often saved alone, so it must not claim more than is true.
-    let completed = match erasure.completed_time_ms.map(format_time) {
+    let completed = match places::completed_time_ms(erasure).map(format_time) {
         None => "pending".to_owned(),
         Some(time) if erasure.bucket_keeps_versions => format!("{time}, except old versions"),
         Some(time) => time,
@@ -86,6 +95,12 @@ fn receipt_row(stream: &StreamName, erasure: &pb::Erasure) -> Vec<String> {
     } else {
         "nothing"
     };
+    let place = |it: &pb::ErasurePlace| match it.state() == pb::PlaceState::Complete {
+        true => places::name(it).to_owned(),
+        false => format!("{} (pending)", places::name(it)),
+    };
+    let others = erasure.places.iter().map(place);
+    let all_places: Vec<_> = [stream.to_string()].into_iter().chain(others).collect();
     vec![
         stream.to_string(),
         erasure.id.to_string(),
@@ -94,6 +109,7 @@ fn receipt_row(stream: &StreamName, erasure: &pb::Erasure) -> Vec<String> {
         completed,
         remains.to_owned(),
         erasure.reason.clone(),
+        all_places.join(", "),
         format!("{}:{}:{}", end.stream_id, end.epoch, end.offset),
         erasure
             .erased_records
@@ -112,7 +128,9 @@ fn receipt_json(stream: &StreamName, erasure: &pb::Erasure) -> Value {
         "reason": erasure.reason,
         "requester": erasure.requester,
         "requested_time_ms": erasure.requested_time_ms,
-        "completed_time_ms": erasure.completed_time_ms,
+        "completed_time_ms": places::completed_time_ms(erasure),
+        "stream_completed_time_ms": erasure.completed_time_ms,
+        "places": erasure.places.iter().map(places::to_json).collect::<Vec<_>>(),
         "erased_records": erasure.erased_records,
         "bucket_keeps_versions": erasure.bucket_keeps_versions,
         "spares_deletion_events": erasure.spares_deletion_events,
@@ -152,7 +170,7 @@ mod tests {
                 ..Default::default()
             };
             let row = receipt_row(&"orders".parse().unwrap(), &erasure);
-            format!("{} | {}", row[4], row[8])
+            format!("{} | {}", row[4], row[9])
         };
         let time = format_time(0);
         assert_eq!(row(Some(0), false), format!("{time} | 0"));

@@ -1,18 +1,24 @@
 //! [`Target`]: one stream of an erasure, with the checks before it and the requests themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use pyramid_client::Client;
 use pyramid_client::read::{Options, Start};
 use pyramid_protocol::limits::ERASURE_SELECTORS_MAX;
-use pyramid_protocol::pb::v1 as pb;
+use pyramid_protocol::outbox::ERASURE_WITNESS_TIME;
+use pyramid_protocol::pb::v1::{self as pb, PlaceState};
 use pyramid_protocol::{Offset, StreamName};
+use tokio::time::{Instant, sleep};
 
+use super::parked::{self, Original, Relation};
 use super::selectors::{RangeArg, join};
 use crate::backend::BackendArgs;
+use crate::commands::stream::places;
 use crate::commands::stream::scan::Scanner;
 use crate::connection::{AccessMethod, ChunkArgs, explain, get_stream};
 use crate::output::pluralize;
@@ -26,6 +32,10 @@ const READ_GAP_MAX: u64 = 1_000;
 
 /// The header that names the subscription of a parked record.
 const PARKED_SUBSCRIPTION: &str = "parked-subscription";
+
+/// The longest wait for an outbox that has a pusher. After it, no pusher takes a new row for an old one.
+const OUTBOX_TIMEOUT: Duration = ERASURE_WITNESS_TIME.saturating_add(Duration::from_secs(5));
+const OUTBOX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The keys of an erasure, and what all streams have of each.
 pub(super) type KeyCounts = BTreeMap<Bytes, KeyCount>;
@@ -59,6 +69,11 @@ pub(super) struct Found {
     pub(super) events_in_ranges: u64,
     /// The subscriptions that have parked a deletion event in this stream.
     parking_subscriptions: BTreeSet<String>,
+    /// The parked copies of records that are selected by their offsets, and those that have the keys.
+    copies_by_offset: Vec<Range<u64>>,
+    copies_by_key: Vec<Range<u64>>,
+    /// Whether a stream that the command has added has one of the keys in a record that is no such copy.
+    has_unrelated_match: bool,
 }
 
 impl Found {
@@ -73,6 +88,9 @@ impl Found {
         self.first_parked_end = self.first_parked_end.or(later.first_parked_end);
         self.parking_subscriptions
             .extend(later.parking_subscriptions);
+        self.copies_by_offset.extend(later.copies_by_offset);
+        self.copies_by_key.extend(later.copies_by_key);
+        self.has_unrelated_match |= later.has_unrelated_match;
     }
 }
 
@@ -98,6 +116,15 @@ pub(super) struct Target {
     pub(super) found: Option<Found>,
     /// The ids of the erasures so far.
     pub(super) ids: Vec<u64>,
+    erased_at: Instant,
+    /// The streams that may have parked copies of this stream's records.
+    pub(super) parking_streams: Vec<pb::ParkingStream>,
+    /// Whether the command has added this parking stream. It then erases only copies here.
+    pub(super) is_added: bool,
+    /// In a parking stream, what the erasure selects in the other streams.
+    pub(super) originals: Vec<Original>,
+    /// The outboxes at the end of the last wait for them.
+    pub(super) outboxes: Vec<pb::ErasurePlace>,
 }
 
 impl Target {
@@ -111,7 +138,7 @@ impl Target {
         let access = writer.access();
         let client = writer.client().await?;
         let info = get_stream(&client, &name, access).await?;
-        let target = Self {
+        let mut target = Self {
             read_options: Options {
                 fetcher: Some(writer.fetcher(chunks)?),
                 // A count beyond the stream's length reads all records.
@@ -126,8 +153,13 @@ impl Target {
             includes_deletion_events: false,
             found: None,
             ids: Vec::new(),
+            erased_at: Instant::now(),
+            parking_streams: Vec::new(),
+            is_added: false,
+            originals: Vec::new(),
+            outboxes: Vec::new(),
         };
-        target.check(target.end, &[]).await?;
+        target.parking_streams = target.check(target.end, &[]).await?.parking_streams;
         Ok(target)
     }
 
@@ -158,6 +190,31 @@ impl Target {
         self.info.epoch != 0
     }
 
+    /// Returns what the erasure selects here, as far as it is counted.
+    pub(super) fn original(&self) -> Original {
+        Original {
+            stream_id: self.stream_id(),
+            has_keys: self.has_keys(),
+            ranges: self.selected_ranges(),
+        }
+    }
+
+    /// Returns whether the keys select records here. Otherwise, their copies are selected by offset.
+    fn has_keys(&self) -> bool {
+        self.found.as_ref().is_none_or(|it| !it.has_unrelated_match)
+    }
+
+    fn selected_ranges(&self) -> Vec<Range<u64>> {
+        let mut ranges = self.ranges.clone();
+        if let Some(found) = &self.found {
+            ranges.extend_from_slice(&found.copies_by_offset);
+            if found.has_unrelated_match {
+                ranges.extend_from_slice(&found.copies_by_key);
+            }
+        }
+        join(ranges, 0)
+    }
+
     /// Selects the records at these offsets, in addition to those of the keys.
     pub(super) async fn select(&mut self, ranges: Vec<RangeArg>) -> anyhow::Result<()> {
         let mut resolved = Vec::new();
@@ -171,7 +228,7 @@ impl Target {
     /// Sets `found`, and adds to the counts of the keys.
     pub(super) async fn count(&mut self, keys: &mut KeyCounts) -> anyhow::Result<()> {
         let mut found = Found::default();
-        if keys.is_empty() {
+        if keys.is_empty() && self.originals.is_empty() {
             for offsets in join(self.ranges.clone(), READ_GAP_MAX) {
                 found.add(self.count_within(offsets, keys).await?);
             }
@@ -185,7 +242,7 @@ impl Target {
     pub(super) async fn later_records(&self, keys: &mut KeyCounts) -> anyhow::Result<LaterRecords> {
         let now = get_stream(&self.client, &self.name, self.access).await?;
         let offsets = self.end..end_in_same_history(&self.info, &now)?;
-        let found = if keys.is_empty() || offsets.is_empty() {
+        let found = if (keys.is_empty() && self.originals.is_empty()) || offsets.is_empty() {
             Some(Found::default())
         } else if self.found.is_some() {
             Some(self.count_within(offsets.clone(), keys).await?)
@@ -224,7 +281,16 @@ impl Target {
             ..Selection::default()
         };
         let count = |offset: Offset, record: &pb::Record| {
-            let is_in_range = self.has_offset(offset.get()) && !record.erased;
+            let at = offset.get()..offset.get() + 1;
+            let relation = parked::relation(&self.originals, record);
+            if self.is_added && relation == Relation::Unrelated {
+                found.has_unrelated_match |= keys.contains_key(&record.key);
+                return;
+            } else if relation == Relation::SelectedCopy {
+                found.copies_by_offset.push(at.clone());
+            }
+            let is_in_range = relation == Relation::SelectedCopy
+                || (parked::has_offset(&self.ranges, at.start) && !record.erased);
             let is_event = record.is_deletion_event();
             let parker = record
                 .headers
@@ -234,6 +300,7 @@ impl Target {
             found.events_in_ranges += u64::from(is_in_range && is_event);
             let Some(count) = keys.get_mut(&record.key) else {
                 found.matches += u64::from(is_in_range);
+                found.end = is_in_range.then_some(at.end).or(found.end);
                 return;
             };
             let is_kept = is_event && !is_in_range && !self.includes_deletion_events;
@@ -241,7 +308,10 @@ impl Target {
             count.events += u64::from(is_event);
             found.matches += u64::from(!is_kept);
             found.kept_events += u64::from(is_kept);
-            found.end = Some(offset.get() + 1);
+            found.end = Some(at.end);
+            found
+                .copies_by_key
+                .extend((self.is_added && !is_kept).then_some(at));
             let key = Bytes::copy_from_slice(&record.key);
             found.is_deleted.insert(key, is_event);
             if is_event {
@@ -257,11 +327,6 @@ impl Target {
             .await
             .with_context(action)?;
         Ok(found)
-    }
-
-    fn has_offset(&self, offset: u64) -> bool {
-        let index = self.ranges.partition_point(|it| it.end <= offset);
-        self.ranges.get(index).is_some_and(|it| it.start <= offset)
     }
 
     /// Returns those of the keys that an earlier erasure has named.
@@ -350,6 +415,7 @@ impl Target {
             stream: self.name.to_string(),
             end: Some(self.position(end)),
             keys: keys.to_vec(),
+            after: String::new(),
         };
         let response = self.client.check_erasure(request).await;
         response.map_err(|error| explain(&self.name, self.access, error))
@@ -369,21 +435,48 @@ impl Target {
             base_offset: it.start,
             next_offset: it.end,
         };
-        let whole = pb::EraseRequest {
+        let mut whole = pb::EraseRequest {
             stream: self.name.to_string(),
             end: Some(self.position(self.end)),
-            keys: keys.keys().cloned().collect(),
-            ranges: self.ranges.iter().map(range).collect(),
+            keys: keys.keys().filter(|_| self.has_keys()).cloned().collect(),
+            ranges: self.selected_ranges().iter().map(range).collect(),
             reason: reason.to_owned(),
             includes_deletion_events: self.includes_deletion_events,
         };
+        // The receipts of its sources need one from a parking stream, even if it has no copy.
+        if whole.keys.is_empty() && whole.ranges.is_empty() && !self.originals.is_empty() {
+            let unused = [0, 1].map(|it| RandomState::new().hash_one(it).to_le_bytes());
+            whole.keys.push(unused.concat().into());
+        }
         for request in split(whole) {
             let response = self.client.erase(request).await;
             let response = response.map_err(|error| explain(&self.name, self.access, error));
             let stopped = || format!("the erasure stopped at {}", self.name);
             self.ids.push(response.with_context(stopped)?.id);
         }
+        self.erased_at = Instant::now();
         Ok(())
+    }
+
+    /// Sets `outboxes`, once none is in one of these states with the last erasure, or the time is up.
+    pub(super) async fn wait_for_outboxes(&mut self, states: &[PlaceState]) -> anyhow::Result<()> {
+        let Some(&id) = self.ids.last() else {
+            return Ok(());
+        };
+        loop {
+            let listing =
+                (self.client).list_erasures_after(self.name.as_str(), id.saturating_sub(1));
+            let listed = listing.await;
+            let listed = listed.map_err(|error| explain(&self.name, self.access, error))?;
+            let own = listed.into_iter().rfind(|it| it.id == id);
+            let all = own.into_iter().flat_map(|it| it.places);
+            self.outboxes = all.filter(places::is_outbox).collect();
+            let is_busy = self.outboxes.iter().any(|it| states.contains(&it.state()));
+            if !is_busy || self.erased_at.elapsed() >= OUTBOX_TIMEOUT {
+                return Ok(());
+            }
+            sleep(OUTBOX_POLL_INTERVAL).await;
+        }
     }
 }
 
