@@ -137,6 +137,15 @@ class Marker(Receipts, BillingTest):
         self.start_billing()
         self.assert_erased()
 
+    def test_replay_after_the_erasure_releases_no_erased_record(self):
+        pusher = self.plant()
+        self.erase("invoices", f"--key={PERSON}")
+        self.replay_now(pusher)
+        findings, outcome = self.review("--publish-again=billing", "--release=unknown,new,different", "--out-of-order", "--yes", code=3)
+        self.assertEqual((findings["erased"], outcome["withheld_rows"], outcome["released_rows"]), (1, 1, 3))
+        self.wait_sent("invoices")
+        self.assertNotIn(MARKER, str(self.records("invoices")))
+
     def test_crash_at_each_step(self):
         pusher = self.plant()
         self.pause(pusher)

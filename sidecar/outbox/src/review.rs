@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use pyramid_client::read::Start;
 use pyramid_protocol::Offset;
-use pyramid_protocol::outbox::{REVIEW_NEEDED, ROWS_EXPIRED};
+use pyramid_protocol::outbox::{NO_ERASURE, REVIEW_NEEDED, ROWS_EXPIRED};
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Record};
 use pyramid_storage::Fetcher;
@@ -33,11 +33,12 @@ pub use crate::batch::{mark_of, parse_mark};
 use crate::cause::subscription_of;
 use crate::connection::Source;
 use crate::database::{Chain, Description, ReviewSession, Settlement};
+use crate::ledger::number_of;
 use crate::problem::Problem;
 use crate::records::RecordReader;
 use crate::sender::POSITION_TTL;
 use crate::shared::Route;
-use crate::stream::{History, get_stream};
+use crate::stream::{History, erased_keys, get_stream};
 use crate::watermark::{Watermarks, several_cursor_name};
 pub use crate::withheld::Finding;
 use crate::withheld::Note;
@@ -315,9 +316,18 @@ impl<'a> Review<'a> {
             return Ok(Plan::default());
         };
         stream.progress.start("reading the withheld rows", None);
+        let page = stream.route.client.list_cursor_pages(&stream.route.stream);
+        let has_erasures = number_of(&page.await?.newest_erasure) > 0;
         let mut below_id = Some(last_id + 1);
         while let Some(id) = below_id {
-            let rows = self.database.list(&self.chain.stream, id).await?;
+            let mut rows = self.database.list(&self.chain.stream, id).await?;
+            if has_erasures {
+                let keys: Vec<_> = rows.iter().map(|it| it.key.clone()).collect();
+                let are_erased = erased_keys(stream.route, NO_ERASURE, &keys).await?;
+                for (row, is_erased) in rows.iter_mut().zip(are_erased) {
+                    row.has_erased_key = is_erased;
+                }
+            }
             rows.iter().for_each(|it| comparison.add_row(it));
             stream.progress.advance(rows.len() as u64);
             below_id = rows.last().map(|it| it.id);
@@ -515,7 +525,7 @@ impl<'a> Review<'a> {
             } = row;
             let is_compared = matches!(
                 finding,
-                Finding::Different | Finding::New | Finding::Unknown
+                Finding::Different | Finding::New | Finding::Unknown | Finding::Erased
             );
             let note = is_compared.then_some(Settlement::Note(Note {
                 finding,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::cause::{Cause, Reason};
@@ -18,6 +19,10 @@ pub(crate) struct WithheldRow {
     pub(crate) cause: Option<Cause>,
     pub(crate) note: Option<Note>,
     pub(crate) time_ms: i64,
+    /// The key, and whether the row is a deletion event.
+    pub(crate) key: (Bytes, bool),
+    /// Whether any erasure has selected such records.
+    pub(crate) has_erased_key: bool,
     pub(crate) key_hash: Hash,
     pub(crate) value_hash: Hash,
     pub(crate) headers: BTreeMap<String, String>,
@@ -37,7 +42,7 @@ pub enum Finding {
     New,
     /// A record for the row may be erased, trimmed or lost, or may be one whose input is uncertain.
     Unknown,
-    /// The row's key is erased, and the row may be older than that erasure.
+    /// The row's key is erased, and the row may be or repeat an erased record.
     Erased,
     /// The row only waits behind one that has stopped the stream.
     Behind,

@@ -252,7 +252,9 @@ impl Session<'_> {
             plan = self.end_step(Box::pin(review.compare(again.as_deref())).await)?;
         }
         // Released rows pass any watermark, so it must go only if the replay is still to come.
-        let is_before_replay = !plan.counts().contains_key(&Finding::Again);
+        let is_before_replay = ![Finding::Again, Finding::Erased]
+            .iter()
+            .any(|it| plan.counts().contains_key(it));
         let forgotten = again.as_deref().filter(|_| is_before_replay);
         let forgotten = forgotten.map(|it| review.forget(it)).unwrap_or_default();
         report::print_findings(self.output, database, &mut plan, args.list)?;

@@ -28,15 +28,19 @@ BEGIN
     RETURN NEXT;
 END $$;
 
--- Returns the withheld rows below an id, from the last one backwards.
+-- Returns the withheld rows below an id, from the last one backwards. The last columns are as in pyramid_outbox_list_keys.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_list_withheld(stream_name text, below_id bigint)
-RETURNS TABLE (row_id bigint, row_mark uuid, reason text, row_cause text, time_ms bigint, key_hash text, value_hash text, row_headers jsonb)
+RETURNS TABLE (
+    row_id bigint, row_mark uuid, reason text, row_cause text, time_ms bigint, key_hash text, value_hash text, row_headers jsonb,
+    key_hex text, event_headers jsonb
+)
 STABLE LANGUAGE plpgsql AS $$
 BEGIN
     RETURN QUERY
     SELECT id, mark, @schema@.pyramid_outbox_reason(id), cause,
         CASE WHEN isfinite(created_at) THEN (date_part('epoch', created_at) * 1000)::bigint ELSE 0 END,
-        encode(sha256(key), 'hex'), encode(sha256(value), 'hex'), headers
+        encode(sha256(key), 'hex'), encode(sha256(value), 'hex'), headers,
+        encode(substr(key, 1, 2049), 'hex'), CASE WHEN length(value) = 0 THEN to_jsonb(ARRAY(SELECT jsonb_object_keys(headers))) END
     FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked AND id >= 1::bigint << 62 AND id < below_id
     ORDER BY id DESC LIMIT 1000;
 END $$;

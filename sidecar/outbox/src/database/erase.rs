@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use pyramid_protocol::pb::v1::{Header, Record};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -44,7 +45,7 @@ pub(crate) struct KeyedRow {
     pub(crate) mark: String,
     /// Why the row is withheld, if it is.
     pub(crate) reason: Option<Reason>,
-    pub(crate) key: bytes::Bytes,
+    pub(crate) key: Bytes,
     pub(crate) is_deletion_event: bool,
 }
 
@@ -198,12 +199,12 @@ fn bigint(number: Option<i64>) -> String {
     format!("{text}::pg_catalog.int8")
 }
 
-/// Returns `None` for the mark of a deleted row.
-fn parse_keyed(row: &SimpleQueryRow) -> Result<Option<KeyedRow>, Problem> {
+/// Returns a row's key, and whether the row is a deletion event. Returns `None` if the row is deleted.
+pub(super) fn parse_key(row: &SimpleQueryRow) -> Result<Option<(Bytes, bool)>, Problem> {
     let Some(key) = optional::<String>(row, "key_hex")? else {
         return Ok(None);
     };
-    let key = bytes::Bytes::from(hex::decode(key).map_err(|_| unexpected("key_hex"))?);
+    let key = Bytes::from(hex::decode(key).map_err(|_| unexpected("key_hex"))?);
     let is_event = |names: Vec<String>| {
         let header = |name| Header {
             name,
@@ -216,8 +217,14 @@ fn parse_keyed(row: &SimpleQueryRow) -> Result<Option<KeyedRow>, Problem> {
         };
         record.is_deletion_event()
     };
-    let is_deletion_event =
-        json::<Option<Vec<String>>>(row, "event_headers")?.is_some_and(is_event);
+    let is_event = json::<Option<Vec<String>>>(row, "event_headers")?.is_some_and(is_event);
+    Ok(Some((key, is_event)))
+}
+
+fn parse_keyed(row: &SimpleQueryRow) -> Result<Option<KeyedRow>, Problem> {
+    let Some((key, is_deletion_event)) = parse_key(row)? else {
+        return Ok(None);
+    };
     let reason = optional::<String>(row, "reason")?.map(|it| serde_json::from_value(it.into()));
     Ok(Some(KeyedRow {
         place: required(row, "place")?,

@@ -5,6 +5,7 @@ use pyramid_protocol::outbox::cursor_name;
 use serde::Deserialize;
 use tokio_postgres::SimpleQueryRow;
 
+use super::erase::parse_key;
 use super::errors::unexpected;
 use super::quote::{array, literal, marks};
 use super::reply::{flag, optional, required};
@@ -48,7 +49,7 @@ pub(crate) enum Settlement {
     Note(Note),
     Return,
     Release,
-    /// Releases rows that are withheld as erased.
+    /// Releases rows whose keys are erased.
     Revive,
 }
 
@@ -261,6 +262,8 @@ fn parse_withheld(row: &SimpleQueryRow) -> Result<WithheldRow, Problem> {
         cause: cause.as_deref().and_then(Cause::from_column),
         note: noted.and_then(|it| it.note),
         time_ms: required(row, "time_ms")?,
+        key: parse_key(row)?.unwrap_or_default(),
+        has_erased_key: false,
         key_hash: hash("key_hash")?,
         value_hash: hash("value_hash")?,
         headers: headers

@@ -4,8 +4,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::Bytes;
-use pyramid_protocol::limits::KEY_BYTES_MAX;
 use pyramid_protocol::outbox::{ErasureAck, cursor_name, erasure_cursor_name};
 use pyramid_protocol::pb::v1::{self as pb, Reason};
 use serde_json::Value;
@@ -17,14 +15,11 @@ use crate::ledger::number_of;
 use crate::problem::Problem;
 use crate::shared::{Route, Shared};
 use crate::sighting::Sighting;
-use crate::stream::{History, cursor_update, get_stream, new_session};
+use crate::stream::{History, cursor_update, erased_keys, get_stream, new_session};
 use crate::{cursors, round};
 
 /// How often a working pusher renews its claim, which keeps the standbys from doing the same work.
 const CLAIM_INTERVAL: Duration = Duration::from_secs(1);
-
-/// So many of the longest keys fit into a request.
-const KEYS_PER_CALL_MAX: usize = 400;
 
 /// The places of one batch's rows start after a multiple of this number.
 pub(super) const BATCH_PLACES: i64 = 1024;
@@ -223,33 +218,4 @@ impl<'a> Visit<'a> {
             Ok(_) | Err(_) => Ok(()),
         }
     }
-}
-
-/// Returns whether an erasure after `after` has selected such records, for each pair of a key and whether
-/// the record is a deletion event.
-pub(crate) async fn erased_keys(
-    route: &Route,
-    after: &str,
-    records: &[(Bytes, bool)],
-) -> Result<Vec<bool>, Problem> {
-    let mut found = Vec::new();
-    for records in records.chunks(KEYS_PER_CALL_MAX) {
-        // No erasure names a longer key, or an empty one.
-        let key = |(key, _): &(Bytes, bool)| match key.len() {
-            0..=KEY_BYTES_MAX => key.clone(),
-            _ => Bytes::new(),
-        };
-        let request = pb::CheckErasureRequest {
-            stream: route.stream.clone(),
-            keys: records.iter().map(key).collect(),
-            after: after.to_owned(),
-            end: None,
-        };
-        let response = route.client.check_erasure(request).await?;
-        let answers = (response.was_erased.into_iter()).zip(response.was_event_erased);
-        for ((_, is_event), (of_record, of_event)) in records.iter().zip(answers) {
-            found.push(if *is_event { of_event } else { of_record });
-        }
-    }
-    Ok(found)
 }

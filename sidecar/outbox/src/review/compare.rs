@@ -174,6 +174,7 @@ impl<'a> Comparison<'a> {
                 Reason::Erased => Finding::Erased,
                 Reason::Copy | Reason::Repeat | Reason::Unsure => Finding::New,
             },
+            has_erased_key: row.has_erased_key,
             is_overtaken: false,
             stop: match (row.reason, verdict) {
                 (Reason::Unsure, Verdict::Unsure | Verdict::OtherDatabase) => Stop::Cause,
@@ -351,6 +352,10 @@ impl<'a> Comparison<'a> {
             };
             if row.finding == Finding::New && self.has_gap {
                 row.finding = Finding::Unknown;
+            }
+            // No choice for other rows may bring an erased record back.
+            if row.has_erased_key {
+                row.finding = Finding::Erased;
             }
             // Records without a key have no order to keep.
             row.is_overtaken = is_overtaken && row.key != key_id_of(&Record::default());

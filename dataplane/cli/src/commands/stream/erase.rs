@@ -322,9 +322,10 @@ async fn count_with_parking_streams(
             if !args.no_count {
                 target.count(keys).await?;
             }
-            Ok(target)
+            anyhow::Ok(target)
         };
-        match Box::pin(adding).await {
+        let added = Box::pin(adding).await;
+        match added {
             Ok(target) => {
                 originals.push(target.original());
                 targets.push(target);

@@ -37,6 +37,8 @@ fn compare(sent: &[Push], withheld: &[Push], reason: Reason) -> Plan {
             cause: Some(cause).filter(|it| it.span.end > 0),
             note: None,
             time_ms: 0,
+            key: Default::default(),
+            has_erased_key: false,
             key_hash: Sha256::digest(key).into(),
             value_hash: Sha256::digest(value).into(),
             headers: [("traceparent".to_owned(), id.to_string())].into(),
