@@ -224,6 +224,14 @@ class Rows(Receipts, PooledTest):
         self.wait_sent()
         self.assert_stream("", "tea", "new")
 
+    def test_deletion_event_proves_only_the_rows_before_it_old(self):
+        self.publish("old", "", "new", key=PERSON)
+        self.erase("orders", f"--key={PERSON}", "--no-count")
+        self.start_pusher()
+        self.wait_sent()
+        self.assert_stream("")
+        self.assertEqual((self.rows(), self.withheld()), (["", "new"], [("orders", "erased", "new")]))
+
     def test_rows_of_other_streams_are_not_deleted(self):
         self.pyramid("stream", "create", "borders")
         self.start_and_send("tea")

@@ -75,7 +75,9 @@ impl Judge {
     }
 
     pub(super) fn judge(&self, destination: Destination, part: Part, row: &KeyedRow) -> Verdict {
-        let is_deleted_later = self.events.get(&hash(row)) > Some(&Rank::of(part, row));
+        // A check may have withheld the row because it came after the event.
+        let is_deleted_later = row.reason != Some(Reason::Erased)
+            && self.events.get(&hash(row)) > Some(&Rank::of(part, row));
         // Only a pusher that may send withholds a repeat, so that was before this check.
         let is_old = self.is_witnessed || is_deleted_later || row.reason == Some(Reason::Repeat);
         if is_old && destination == Destination::ThisStream {
@@ -127,9 +129,10 @@ mod tests {
             (Part::Queued, event, Withhold),
             (Part::Queued, row("ann", 19, None), Delete),
             (Part::Batched, row("ann", 9000, None), Delete),
+            (Part::Untracked, row("ann", 99, Some(Reason::Erased)), Keep),
             (
                 Part::Untracked,
-                row("ann", 99, Some(Reason::Erased)),
+                row("ann", 99, Some(Reason::Doubtful)),
                 Delete,
             ),
             (Part::Queued, row("bob", 19, None), Withhold),
