@@ -7,7 +7,7 @@ use pyramid_protocol::outbox::{
 use pyramid_protocol::pb::v1::{OutboxHost, PlaceState};
 use pyramid_state::{Stream, Tenant};
 
-use super::{Listing, Outboxes};
+use super::{HANDOVER_TIME, Listing, Outboxes, SILENCE_MAX};
 
 /// Returns the text by which a pusher notices that the stream has another erasure.
 pub(crate) fn newest_erasure(stream: &Stream) -> String {
@@ -95,7 +95,11 @@ impl Outboxes {
                 has_unknown_pusher |= is_unknown && !entry.has_gone();
                 continue;
             }
-            let obstacle = if entry.has_gone() || report.error == NOT_LISTED {
+            // The report of a killed sender gives way only once that sender has gone.
+            let silence_max = SILENCE_MAX + HANDOVER_TIME;
+            let has_gone = entry.has_gone()
+                && (report.has_stopped || entry.received_at.elapsed() >= silence_max);
+            let obstacle = if has_gone || report.error == NOT_LISTED {
                 Some(PlaceState::NoPusher)
             } else {
                 (report.host() == OutboxHost::Unspecified).then_some(PlaceState::OldPusher)
