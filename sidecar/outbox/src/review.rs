@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use pyramid_client::read::Start;
 use pyramid_protocol::Offset;
-use pyramid_protocol::outbox::{REVIEW_NEEDED, ROWS_EXPIRED};
+use pyramid_protocol::outbox::{NO_ERASURE, REVIEW_NEEDED, ROWS_EXPIRED};
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_protocol::pb::v1::{self as pb, Reason, Record};
 use pyramid_storage::Fetcher;
@@ -29,14 +29,16 @@ use self::plan::{Settler, Step};
 pub use self::resumption::Resumption;
 use self::resumption::{Regrouper, Survey};
 use crate::batch::ROWS_MAX;
-pub use crate::batch::parse_mark;
+pub use crate::batch::{mark_of, parse_mark};
 use crate::cause::subscription_of;
 use crate::connection::Source;
 use crate::database::{Chain, Description, ReviewSession, Settlement};
+use crate::ledger::number_of;
 use crate::problem::Problem;
 use crate::records::RecordReader;
-use crate::sender::{History, POSITION_TTL, get_stream};
+use crate::sender::POSITION_TTL;
 use crate::shared::Route;
+use crate::stream::{History, erased_keys, get_stream};
 use crate::watermark::{Watermarks, several_cursor_name};
 pub use crate::withheld::Finding;
 use crate::withheld::Note;
@@ -318,9 +320,18 @@ impl<'a> Review<'a> {
             return Ok(Plan::default());
         };
         stream.progress.start("reading the withheld rows", None);
+        let page = stream.route.client.list_cursor_pages(&stream.route.stream);
+        let has_erasures = number_of(&page.await?.newest_erasure) > 0;
         let mut below_id = Some(last_id + 1);
         while let Some(id) = below_id {
-            let rows = self.database.list(&self.chain.stream, id).await?;
+            let mut rows = self.database.list(&self.chain.stream, id).await?;
+            if has_erasures {
+                let keys: Vec<_> = rows.iter().map(|it| it.key.clone()).collect();
+                let are_erased = erased_keys(stream.route, NO_ERASURE, &keys).await?;
+                for (row, is_erased) in rows.iter_mut().zip(are_erased) {
+                    row.has_erased_key = is_erased;
+                }
+            }
             rows.iter().for_each(|it| comparison.add_row(it));
             stream.progress.advance(rows.len() as u64);
             below_id = rows.last().map(|it| it.id);
@@ -351,6 +362,32 @@ impl<'a> Review<'a> {
             .read(from..end, |offset, it| comparison.add_record(offset, it))
             .await?;
         Ok(comparison.finish(end)?)
+    }
+
+    /// Removes from `marks` those that the outbox has, or that the stream has from `offset` on.
+    ///
+    /// # Errors
+    ///
+    /// After a failure, only some of these marks may be removed.
+    pub async fn remove_known_marks(
+        &mut self,
+        marks: &mut BTreeSet<u128>,
+        offset: u64,
+    ) -> Result<(), Problem> {
+        // The database comes first, because a row expires only after its record is in the stream.
+        let all: Vec<_> = marks.iter().copied().collect();
+        for part in all.chunks(ROWS_MAX) {
+            for mark in self.database.find_marks(part).await? {
+                marks.remove(&mark);
+            }
+        }
+        let end = get_stream(self.stream.route).await?.next_offset;
+        let remove = |_, record: &Record| {
+            if let Some(mark) = mark_of(record) {
+                marks.remove(&mark);
+            }
+        };
+        self.stream.read(offset..end, remove).await
     }
 
     /// Waits until no recovery can lose the records before `end`. Only then may their rows be dropped.
@@ -492,7 +529,7 @@ impl<'a> Review<'a> {
             } = row;
             let is_compared = matches!(
                 finding,
-                Finding::Different | Finding::New | Finding::Unknown
+                Finding::Different | Finding::New | Finding::Unknown | Finding::Erased
             );
             let note = is_compared.then_some(Settlement::Note(Note {
                 finding,
@@ -502,6 +539,7 @@ impl<'a> Review<'a> {
             let settlements = match settler.settle(&row) {
                 step if (step == Step::Drop) != drops => [None, None],
                 Step::Drop => [Some(Settlement::Drop), None],
+                Step::Release if finding == Finding::Erased => [Some(Settlement::Revive), None],
                 Step::Release => [Some(Settlement::Release), None],
                 Step::Resume => [note, Some(Settlement::Return)],
                 Step::Keep => [note, None],

@@ -10,6 +10,7 @@ mod erasures;
 mod loss;
 mod origin;
 mod permissions;
+mod places;
 pub(crate) mod problems;
 mod producer;
 pub(crate) mod read;

@@ -28,15 +28,19 @@ BEGIN
     RETURN NEXT;
 END $$;
 
--- Returns the withheld rows below an id, from the last one backwards.
+-- Returns the withheld rows below an id, from the last one backwards. The last columns are as in pyramid_outbox_list_keys.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_list_withheld(stream_name text, below_id bigint)
-RETURNS TABLE (row_id bigint, row_mark uuid, reason text, row_cause text, time_ms bigint, key_hash text, value_hash text, row_headers jsonb)
+RETURNS TABLE (
+    row_id bigint, row_mark uuid, reason text, row_cause text, time_ms bigint, key_hash text, value_hash text, row_headers jsonb,
+    key_hex text, event_headers jsonb
+)
 STABLE LANGUAGE plpgsql AS $$
 BEGIN
     RETURN QUERY
     SELECT id, mark, @schema@.pyramid_outbox_reason(id), cause,
         CASE WHEN isfinite(created_at) THEN (date_part('epoch', created_at) * 1000)::bigint ELSE 0 END,
-        encode(sha256(key), 'hex'), encode(sha256(value), 'hex'), headers
+        encode(sha256(key), 'hex'), encode(sha256(value), 'hex'), headers,
+        encode(substr(key, 1, 2049), 'hex'), CASE WHEN length(value) = 0 THEN to_jsonb(ARRAY(SELECT jsonb_object_keys(headers))) END
     FROM @schema@.pyramid_outbox WHERE stream = stream_name AND NOT is_tracked AND id >= 1::bigint << 62 AND id < below_id
     ORDER BY id DESC LIMIT 1000;
 END $$;
@@ -71,7 +75,8 @@ END $$;
 --   drop     delete the rows
 --   note     add `note` to their causes
 --   return   let them wait before all other rows, in their order. The pusher then judges them again.
---   release  the same, but the pusher sends them without a verdict
+--   release  the same, but the pusher sends them without a verdict. Rows that are withheld as `erased` stay.
+--   revive   the same, for those rows
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_settle(stream_name text, marks uuid[], action text, note jsonb) RETURNS bigint
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -84,15 +89,23 @@ BEGIN
     ELSE
         UPDATE @schema@.pyramid_outbox
         SET id = CASE WHEN action = 'note' THEN id ELSE id - (1::bigint << 62) - (5::bigint << 60) END,
-            cause = CASE action
-                WHEN 'note' THEN (cause::jsonb || jsonb_build_object('note', note))::text
-                WHEN 'release' THEN (cause::jsonb || jsonb_build_object('released', @schema@.pyramid_outbox_reason(id)))::text
+            cause = CASE
+                WHEN action = 'note' THEN (cause::jsonb || jsonb_build_object('note', note))::text
+                WHEN action <> 'return' THEN (cause::jsonb || jsonb_build_object('released', @schema@.pyramid_outbox_reason(id)))::text
                 ELSE cause END
-        WHERE mark = ANY (marks) AND (stream = stream_name AND NOT is_tracked AND id >= 1::bigint << 62) IS TRUE;
+        WHERE mark = ANY (marks) AND (stream = stream_name AND NOT is_tracked AND id >= 1::bigint << 62) IS TRUE
+            -- An erasure can withhold a row again while a person decides on it.
+            AND (action = 'revive' OR @schema@.pyramid_outbox_reason(id) <> 'erased');
     END IF;
     GET DIAGNOSTICS row_count = ROW_COUNT;
     PERFORM set_config('pyramid.is_expiring', '', true);
     RETURN row_count;
+END $$;
+
+-- Returns those of the marks whose rows the outbox has.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_find_marks(marks uuid[]) RETURNS TABLE (row_mark uuid) STABLE LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN QUERY SELECT mark FROM @schema@.pyramid_outbox WHERE mark = ANY (marks);
 END $$;
 
 -- Keeps the pusher from forming a batch until this transaction ends.

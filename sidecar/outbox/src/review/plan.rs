@@ -31,6 +31,7 @@ pub struct PlannedRow {
     /// Whether the stream has a newer record with the row's key.
     pub is_overtaken: bool,
     pub(crate) stop: Stop,
+    pub(crate) has_erased_key: bool,
 }
 
 impl PlannedRow {
@@ -202,7 +203,7 @@ impl<'a> Settler<'a> {
             Finding::Identical | Finding::Superseded => Some(Choice::Drop),
             Finding::Again => Some(Choice::Release),
             Finding::Behind => None,
-            Finding::Different | Finding::New | Finding::Unknown => {
+            Finding::Different | Finding::New | Finding::Unknown | Finding::Erased => {
                 choices.by_finding.get(&row.finding).copied()
             }
         };
