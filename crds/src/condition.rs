@@ -186,6 +186,8 @@ pub mod reasons {
     pub const ROWS_WAITING: &str = "RowsWaiting";
     /// `OutboxSending`: a database withholds rows until a person reviews them.
     pub const ROWS_WITHHELD: &str = "RowsWithheld";
+    /// `OutboxSending`: no row is late, but the Stream still lacks old rows of a captured table.
+    pub const BACKFILLING: &str = "Backfilling";
     /// `OutboxSending`: a pusher cannot count all rows of its database.
     pub const ROWS_UNKNOWN: &str = "RowsUnknown";
 

@@ -292,6 +292,21 @@ impl Collector for OutboxCollector {
              absent while unknown. Labels: stream. Stable",
             backlogs().map(|(labels, backlog)| (labels, backlog.withheld_rows)),
         )?;
+        let backfills = || backlogs().filter_map(|(labels, it)| Some((labels, it.backfill?)));
+        stream_gauges!(
+            "outbox_backfilled_rows",
+            None,
+            "Old rows of a captured table that its backfill has published; absent unless a backfill \
+             has rows left. Labels: stream",
+            backfills().map(|(labels, backfill)| (labels, backfill.rows)),
+        )?;
+        stream_gauges!(
+            "outbox_backfill_estimated_rows",
+            None,
+            "PostgreSQL's estimate of all rows of a captured table, or 0 if it has none; absent \
+             unless a backfill has rows left. Labels: stream",
+            backfills().map(|(labels, backfill)| (labels, backfill.estimated_rows)),
+        )?;
         let name = "outbox_throttled";
         let help = "1 while the pusher polls its outbox less often, because its queries are \
                     expensive for the database. Stable";

@@ -104,7 +104,7 @@ enum Command {
     Stream(Box<stream::Args>),
     /// Show the lag of subscriptions, pause them, and retry or skip records.
     Sub(sub::Args),
-    /// Review the rows that an outbox withholds, and repair an outbox that has stopped.
+    /// Review the rows that an outbox withholds, and repair an outbox or the stream of a captured table.
     Outbox(Box<outbox::Args>),
     /// Show streams, records and lag in the browser.
     Console(Box<console::Args>),

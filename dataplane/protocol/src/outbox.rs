@@ -36,6 +36,15 @@ pub const REVIEW_NEEDED: &str = "REVIEW_NEEDED";
 /// The error of an outbox that would have to send rows again that it has deleted.
 pub const ROWS_EXPIRED: &str = "ROWS_EXPIRED";
 
+/// The error of a capture that cannot follow its table, or whose backfill cannot publish a row.
+pub const CAPTURE_BROKEN: &str = "CAPTURE_BROKEN";
+
+/// The error of a capture whose stream may differ from its table. New changes are still sent.
+pub const REPAIR_NEEDED: &str = "REPAIR_NEEDED";
+
+/// The page of the manual on captured tables.
+pub const CAPTURE_GUIDE: &str = "docs/guides/capture-a-table.md";
+
 /// A row that has waited this long is late. An election or a takeover by another Pod takes less.
 const LATE_ROW_AGE: Duration = Duration::from_secs(10);
 
@@ -70,7 +79,8 @@ impl OutboxState {
             Self::RowsWithheld => 5,
             Self::NoSender => 6,
             Self::RowsUnknown => 7,
-            Self::Sending => 8,
+            Self::Backfilling => 8,
+            Self::Sending => 9,
         }
     }
 }

@@ -109,6 +109,35 @@ END $$
     END LOOP;
 END;
 
+-- Publishes the primary key and these columns of a table's rows to a stream: the old rows, and each later change.
+-- The same call again changes nothing. A call with other columns publishes all rows again.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_capture(source regclass, stream text, columns text[] DEFAULT NULL) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+-- include: check_schema.sql
+    PERFORM @schema@.pyramid_outbox_capture_define(source, stream, columns);
+END $$;
+
+-- Ends the capture of a stream, and publishes nothing.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_uncapture(stream text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+-- include: check_schema.sql
+    PERFORM @schema@.pyramid_outbox_capture_end(stream);
+END $$;
+
+-- Publishes all rows of a captured table again.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_backfill(stream text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+-- include: check_schema.sql
+    PERFORM @schema@.pyramid_outbox_capture_repeat(stream);
+END $$;
+
+-- Returns the captures, and how far their backfills have come.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_captures()
+RETURNS TABLE (stream text, source regclass, state text, problem text, backfilled_rows bigint, estimated_rows bigint)
+STABLE LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
+    SELECT * FROM @schema@.pyramid_outbox_capture_list()
+$$;
+
 -- Grants a role what it needs to `publish`, to `send` as the outbox's pusher, or to `handle` pushes.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_grant(role text, VARIADIC purposes text[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN

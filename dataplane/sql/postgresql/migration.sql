@@ -13,6 +13,10 @@
 --
 --   SELECT pyramid_publish('orders', key => 'customer-4711', value => 'tea');
 --
+-- Or publish a table, with its old rows and all later changes:
+--
+--   SELECT pyramid_capture('payment', 'payments', columns => '{customer_id,amount}');
+--
 -- If the application or the outbox's pusher has another role than the migration:
 --
 --   SELECT pyramid_grant('application', 'publish', 'handle');
@@ -25,7 +29,7 @@ DECLARE
     own_revision CONSTANT integer := @revision@;
     own_schema CONSTANT text := pg_catalog.quote_ident(pg_catalog.current_schema());
     -- Matches the names of Pyramid's tables and functions. The application's own may start with pyramid_ too.
-    own_names CONSTANT text := '^pyramid_(outbox(_.*)*|positions(_pkey)*|publish|begin|finish|test_ticket|revision|grant|guard'
+    own_names CONSTANT text := '^pyramid_(outbox(_.*)*|positions(_pkey)*|publish|begin|finish|test_ticket|revision|grant|guard|capture|captures|uncapture|backfill'
         '|replay|rename|start|edit_(lock|replay|rename|start)|keep_start'
         '|push_(begin|finish|start)|schema_(twins|refuse_twin|grant)|expire|may_wait|limit_transaction|store_positions|end_shared_session)$';
     search_path CONSTANT text := pg_catalog.current_setting('search_path');
@@ -104,6 +108,16 @@ BEGIN
 -- include: outbox/repair.sql
 
 -- include: outbox/review.sql
+
+-- include: capture/state.sql
+
+-- include: capture/changes.sql
+
+-- include: capture/define.sql
+
+-- include: capture/backfill.sql
+
+-- include: capture/repair.sql
 
 -- include: grant.sql
 

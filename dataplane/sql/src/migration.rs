@@ -23,6 +23,11 @@ macro_rules! parts {
 /// The files that `migration.sql` and its parts include, each with a line `-- include: PATH`.
 const PARTS: &[(&str, &str)] = parts![
     "api.sql",
+    "capture/backfill.sql",
+    "capture/changes.sql",
+    "capture/define.sql",
+    "capture/repair.sql",
+    "capture/state.sql",
     "check_schema.sql",
     "grant.sql",
     "install/checks.sql",

@@ -47,7 +47,7 @@ const ERROR_BYTES_MAX: usize = 32;
 /// The limit for the name of another stream, or of a schema.
 const OTHER_NAME_BYTES_MAX: usize = 128;
 /// The memory of a report without its names.
-const REPORT_BYTES: usize = 640;
+const REPORT_BYTES: usize = 688;
 
 /// The reports of all outboxes.
 #[derive(Default)]

@@ -3,6 +3,7 @@
 import os
 import re
 
+from capture import CAPTURE_LINE
 from fixtures import HOST, PostgreSQL, TestCase, positions_of, run
 from harness import ROOT, ticket
 
@@ -11,6 +12,7 @@ PYTHON = TOOLS / "python-orms/bin/python"
 POSITIONS = {"s:a": "7:0:1"}
 TABLES = ["pyramid_outbox", "pyramid_outbox_batches", "pyramid_outbox_lost", "pyramid_outbox_queue", "pyramid_outbox_settings",
           "pyramid_outbox_streams", "pyramid_positions"]
+CAPTURE = f"CREATE TABLE payment (id int PRIMARY KEY, customer_id int, amount numeric);\n{CAPTURE_LINE}"
 FLYWAY_PROGRAM = """
 class Migrate {
   public static void main(String[] args) {
@@ -102,6 +104,11 @@ class MigrationTools(Project):
             connection.execute("SELECT pyramid_finish()")
         self.assert_tables_are_kept()
 
+    def assert_captured(self):
+        self.db.query("INSERT INTO payment VALUES (1, 7, 2.5)")
+        self.assertEqual(self.db.query("SELECT stream, state FROM pyramid_captures()"), [("payments", "backfilling")])
+        self.assertEqual(self.db.value("SELECT value FROM pyramid_outbox WHERE stream = 'payments'"), b'{"id":1,"customer_id":7,"amount":2.5}')
+
     def assert_tables_are_kept(self):
         self.assertEqual(positions_of(self.db), POSITIONS)
         self.assertEqual(self.db.value("SELECT unsent_rows FROM pyramid_outbox_poll('{orders}', '{NULL}', true)"), 1)
@@ -115,6 +122,11 @@ class MigrationTools(Project):
         self.edit("migrations/env.py", r"context\.configure\(", rf"\g<0>{argument}")
         self.shell("alembic revision --autogenerate; alembic upgrade head")
         self.assert_tables_are_kept()
+
+        self.shell("alembic revision -m capture")
+        self.edit("migrations/versions/*_capture.py", r"(?s)def upgrade.*?pass\n", f'def upgrade():\n    op.execute("""{CAPTURE}""")\n')
+        self.shell("alembic upgrade head")
+        self.assert_captured()
 
     def test_prisma(self):
         [commands] = lines_for("Prisma")
@@ -138,14 +150,24 @@ class MigrationTools(Project):
         schema.write_text(PRISMA_SCHEMA)
         self.assertCountEqual(re.findall(r"DROP TABLE .*(pyramid_\w+)", self.shell(diff)), TABLES)
 
+        (schema.parent / "migrations/1_capture").mkdir()
+        (schema.parent / "migrations/1_capture/migration.sql").write_text(CAPTURE)
+        self.shell(f"{variables}; prisma migrate deploy")
+        self.assert_captured()
+
     def test_flyway(self):
         [commands] = lines_for("Flyway")
         self.shell(f"mkdir sql\n{commands}")
+        (self.directory / "sql/V3__capture.sql").write_text(CAPTURE)
         (self.directory / "Migrate.java").write_text(FLYWAY_PROGRAM)
         self.shell(f"java -XX:TieredStopAtLevel=1 -cp '{TOOLS}/flyway/*' Migrate.java jdbc:postgresql://{HOST}:{self.db.server.port}/shop")
         self.assert_push_is_stored()
+        self.assert_captured()
 
     def test_goose(self):
         [commands] = lines_for("goose")
         self.shell(f'mkdir migrations\n{commands}\ngoose -dir migrations postgres "$DATABASE_URL" up')
         self.assert_push_is_stored()
+        (self.directory / "migrations/00003_capture.sql").write_text(f"-- +goose Up\n{CAPTURE}")
+        self.shell('goose -dir migrations postgres "$DATABASE_URL" up')
+        self.assert_captured()

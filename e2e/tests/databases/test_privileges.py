@@ -88,11 +88,11 @@ class DefaultPrivileges(TestCase):
                 as_role(self.db, "visitor").query(f"SELECT {name}({listed})")
                 answered.add(name)
         self.assertEqual(contents(), before)
-        # A function that has answered reads no table of Pyramid, and only those for a new row have their owner's privileges.
+        # A function that has answered reads no table of Pyramid, and only those for a new row or a captured table have their owner's privileges.
         self.assertEqual(self.db.query(r"""
             SELECT proname FROM pg_proc
-            WHERE proname = ANY (%s) AND prosrc ~ 'FROM \S+pyramid_(outbox|positions)' OR proname ~ '^pyramid_' AND prosecdef ORDER BY 1""", [list(answered)]
-        ), [("pyramid_outbox_cause",), ("pyramid_outbox_end_cause",), ("pyramid_outbox_order",)])
+            WHERE proname = ANY (%s) AND prosrc ~ 'FROM \S+pyramid_(outbox(?!_capture_key)|positions)' OR proname ~ '^pyramid_' AND prosecdef ORDER BY 1""", [list(answered)]
+        ), [(f"pyramid_outbox_{it}",) for it in ["backfill", "capture_page", "cause", "end_cause", "order"]])
         for statement in [BEGIN, PUBLISH, "SELECT * FROM pyramid_outbox_unarchived", "SELECT pyramid_grant('visitor', 'send')"]:
             self.assertTrue(is_denied(as_role(self.db, "visitor"), statement), statement)
 

@@ -378,7 +378,8 @@ const METRICS_PAGE: &str = "docs/reference/metrics.md";
 const HISTOGRAM_SUFFIXES: [&str; 3] = ["_bucket", "_sum", "_count"];
 
 /// The starts of names in Pyramid's SQL that look like metrics.
-const SQL_NAMES: [&str; 3] = [
+const SQL_NAMES: [&str; 4] = [
+    "pyramid_captured_",
     "pyramid_create_table",
     "pyramid_outbox_",
     "pyramid_test_ticket",

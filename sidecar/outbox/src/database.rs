@@ -8,6 +8,7 @@
 //! Each argument has the exact type of its parameter, so another role cannot create an overload
 //! that matches a call better.
 
+mod capture;
 mod errors;
 mod group;
 mod quote;
@@ -35,8 +36,9 @@ pub(crate) use self::reply::{PolledStream, original_is_sending};
 use self::reply::{Reply, flag, optional, parse_poll, parse_row, read_meter, required};
 pub(crate) use self::requests::Found;
 use self::requests::{Expire, NextBatch, batch_work};
-pub(crate) use self::review::{Description, ReviewSession, Settlement};
+pub(crate) use self::review::{CaptureVersion, Description, ReviewSession, Settlement};
 use self::session::{Session, is_lock_timeout};
+use crate::backfill::Step;
 use crate::batch::{PendingBatch, Row, SentBatch};
 use crate::budget::{Cost, TimeBudget, Work};
 use crate::connection::{Connection, RENEWAL_INTERVAL};
@@ -211,6 +213,7 @@ impl Database {
             last_batch: optional(row, "last_batch")?.zip(optional(row, "last_number")?),
             cursor_number: optional(row, "cursor_number")?,
             goal_number: optional(row, "goal_number")?,
+            capture: optional(row, "capture_state")?,
         })
     }
 
@@ -358,6 +361,20 @@ impl Database {
         let reply = self.call("discard", &arguments).await?;
         self.charge("discard", reply.cost, Work::default());
         Ok(())
+    }
+
+    /// Takes a step of a captured table's backfill, if the stream has all batches.
+    pub(crate) async fn backfill(&self, chain: Chain<'_>, cursor: &str) -> Result<Step, Problem> {
+        let arguments = format!("{}, {}", chain.arguments(), capture::step_arguments(cursor, None));
+        let reply = self.call("backfill", &arguments).await?;
+        let step = capture::parse_step(reply.first()?)?;
+        let work = Work {
+            batches: step.last_number.is_some().into(),
+            rows: step.row_count,
+            bytes: step.bytes,
+        };
+        self.charge("backfill", reply.cost, work);
+        Ok(step)
     }
 
     /// Allows a new copy to send.

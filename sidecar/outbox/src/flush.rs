@@ -8,6 +8,8 @@
 
 use std::ops::RangeInclusive;
 
+use crate::backfill::CaptureState;
+
 /// How far a stream is sent, in one snapshot of the database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
@@ -21,6 +23,7 @@ pub(crate) struct Progress {
     /// [`Flush::goal`].
     pub(crate) cursor_number: Option<u64>,
     pub(crate) goal_number: Option<u64>,
+    pub(crate) capture: Option<CaptureState>,
 }
 
 /// A flush of one stream of one database.
@@ -38,6 +41,11 @@ impl Flush {
 
     /// Takes the next snapshot, and returns whether the flush is complete.
     pub(crate) fn step(&mut self, progress: Progress) -> bool {
+        // The old rows of a captured table are owed too.
+        if progress.capture.is_some_and(|it| it != CaptureState::Live) {
+            *self = Self::default();
+            return false;
+        }
         if self.goal.is_some() && progress.goal_number.is_some() {
             return progress.cursor_number >= progress.goal_number;
         }
@@ -84,6 +92,18 @@ mod tests {
             ..progress(None, 4, 4)
         };
         assert!(!Flush::default().step(unknown_cursor));
+    }
+
+    #[test]
+    fn backfill_is_owed_up_to_its_last_batch() {
+        let captured = |state, last, cursor| Progress {
+            capture: Some(state),
+            ..progress(None, last, cursor)
+        };
+        let mut flush = Flush::default();
+        assert!(!flush.step(captured(CaptureState::Backfilling, 4, 4)));
+        assert!(!flush.step(captured(CaptureState::Live, 9, 8)));
+        assert!(flush.step(captured(CaptureState::Live, 9, 9)));
     }
 
     #[test]

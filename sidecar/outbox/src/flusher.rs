@@ -202,6 +202,10 @@ impl Flusher<'_> {
             self.poller.hurry();
             return Ok(false);
         }
-        Ok(flush.step(progress))
+        // Only the reason of this problem is reported.
+        match progress.capture.and_then(|it| it.problem(self.stream, "")) {
+            Some(problem) => Err(problem),
+            None => Ok(flush.step(progress)),
+        }
     }
 }

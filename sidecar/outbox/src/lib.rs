@@ -13,9 +13,12 @@
 //!
 //! A row that a handler publishes has a `cause`. From the `watermark` of its input, the sender sees
 //! whether the handler has published the row before, and then withholds it for a [`review`].
+//!
+//! Triggers publish the changes of a captured table, and `backfill` paces the publishing of its old rows.
 
 #![warn(missing_docs)]
 
+mod backfill;
 mod batch;
 mod budget;
 mod cause;

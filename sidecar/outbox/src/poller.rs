@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
+use crate::backfill::Capture;
 use crate::database::{Database, Poll, PolledStream};
 use crate::duty::{Role, TableState};
 use crate::problem::{Problem, ProblemLog};
@@ -73,6 +74,7 @@ pub(crate) struct StreamPoll {
     pub(crate) at: Instant,
     /// A problem that does not stop this database from sending.
     pub(crate) warning: Option<Problem>,
+    pub(crate) capture: Option<Capture>,
 }
 
 /// What a sender is doing, as far as the poller needs to know.
@@ -151,6 +153,7 @@ struct Stream {
     table: watch::Sender<LastPoll>,
     state: Arc<Mutex<SenderState>>,
     role: Role,
+    capture: Option<Capture>,
     needs_expiry: bool,
     is_stopped: bool,
     copy: CopyState,
@@ -178,6 +181,7 @@ impl Stream {
         };
         // Only a poll with the backlog looks at the old rows.
         if polled.backlog.is_some() {
+            self.capture.clone_from(&polled.capture);
             self.needs_expiry = polled.table.needs_expiry;
             self.is_stopped = polled.table.is_stopped;
         }
@@ -202,7 +206,8 @@ impl Stream {
                 ..polled.table.clone()
             },
             at,
-            warning: polled.warning.clone(),
+            warning: (polled.warning.clone()).or_else(|| self.capture.as_ref()?.problem.clone()),
+            capture: self.capture.clone(),
         }));
     }
 }
@@ -299,6 +304,7 @@ impl<'a> Poller<'a> {
                 table,
                 state,
                 role: Role::Standby,
+                capture: None,
                 needs_expiry: false,
                 is_stopped: false,
                 copy: CopyState::default(),
@@ -721,6 +727,7 @@ mod tests {
                 },
                 backlog: None,
                 warning: None,
+                capture: None,
             };
             let found = claims.track_in_other_schema("tenant.orders", &polled);
             assert_eq!(found, expected);

@@ -154,6 +154,7 @@ fn without_numbers(mut report: pb::ReportOutboxRequest) -> pb::ReportOutboxReque
             oldest_age_ms: 0,
             lost_transactions: backlog.lost_transactions,
             withheld_rows: backlog.withheld_rows,
+            backfill: backlog.backfill.map(|it| pb::Backfill { rows: 0, ..it }),
         };
     }
     report

@@ -4,10 +4,14 @@
 //! the withheld rows with records, and `plan` applies the choices. Each change of the database is one
 //! transaction, so a review can be interrupted and repeated. The caller changes the cursors, because
 //! only it knows which service of the Writer allows that.
+//!
+//! `repair` instead compares a captured table with the stream, and publishes the `differences`.
 
 mod compare;
 mod coverage;
+mod differences;
 mod plan;
+mod repair;
 mod resumption;
 mod sort;
 
@@ -24,6 +28,7 @@ use pyramid_storage::Fetcher;
 use tokio::time::{Instant, sleep};
 
 use self::compare::{Comparison, key_id_of};
+pub use self::differences::{Difference, Differences};
 pub use self::plan::{Choice, Choices, Count, Outcome, Plan, PlannedRow};
 use self::plan::{Settler, Step};
 pub use self::resumption::Resumption;

@@ -2,6 +2,7 @@
 //! the sender's loop is a *turn*, which runs at most one round.
 
 mod append;
+mod backfill;
 mod scan;
 mod target;
 
@@ -18,6 +19,7 @@ use pyramid_telemetry::commands::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::backfill::Pacer;
 use crate::batch::{self, SentBatch, is_same_chain};
 use crate::database::{Chain, original_is_sending};
 use crate::duty::{Role, Scheduler, has_work};
@@ -81,6 +83,9 @@ pub(crate) struct Sender<'a> {
     poller: PollerLink,
     target: Target,
     scheduler: Scheduler,
+    pacer: Pacer,
+    /// The error of the backfill's last step.
+    backfill_failure: Option<Problem>,
     has_original: watch::Receiver<Option<(u32, bool)>>,
     /// Whether the Writer has confirmed the permissions since the last refusal.
     is_permitted: bool,
@@ -115,6 +120,8 @@ impl<'a> Sender<'a> {
             poller,
             target: Target::default(),
             scheduler: Scheduler::new(Instant::now()),
+            pacer: Pacer::new(Instant::now()),
+            backfill_failure: None,
             is_permitted: false,
             last_cursor: None,
             search_due_at: Instant::now(),
@@ -192,6 +199,7 @@ impl<'a> Sender<'a> {
         let is_polled = matches!(*self.poller.table.borrow(), LastPoll::Polled(_));
         let is_sending = is_polled && self.logged_state == LoggedState::Sending;
         let wait = self.scheduler.round_wait(self.role());
+        let wait = wait.map(|it| self.pacer.limit_wait(it, Instant::now()));
         wait.filter(|_| is_sending && self.shared.database.is_active())
     }
 
@@ -223,6 +231,7 @@ impl<'a> Sender<'a> {
             return Ok(TurnOutcome::NoDatabase);
         }
 
+        let has_stepped = !is_stopping && self.backfill(route, &polled, &cursor).await?;
         let has_work = has_work(&cursor, &polled.state);
         let mut result = Ok(if has_work {
             TurnOutcome::Waited
@@ -232,6 +241,7 @@ impl<'a> Sender<'a> {
         let is_due = self
             .scheduler
             .needs_round(&cursor, &polled.state, polled.at)
+            || has_stepped
             || (is_stopping && has_work);
         let wait = self.round_wait().filter(|_| !is_due && !is_stopping);
         if is_due || wait.is_some() {
@@ -589,6 +599,7 @@ impl<'a> Sender<'a> {
             LastPoll::Polled(polled) => polled.warning.clone(),
             LastPoll::Unknown | LastPoll::Empty => None,
         };
+        let warning = warning.or_else(|| self.backfill_failure.clone());
         let uptime = self.shared.started_at.elapsed();
         match (result, &warning) {
             (Err(it), _) if is_part_of_start(it, has_route, uptime) => {}

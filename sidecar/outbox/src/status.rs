@@ -148,6 +148,8 @@ pub struct Backlog {
     pub lost_transactions: u64,
     /// The number of rows that wait for a review. It is counted up to 1,000.
     pub withheld_rows: u64,
+    /// The progress of a captured table's backfill, while it has rows left.
+    pub backfill: Option<pb::Backfill>,
 }
 
 impl Backlog {
@@ -162,6 +164,7 @@ impl Backlog {
             oldest_age_ms: millis(self.oldest_age),
             lost_transactions: self.lost_transactions,
             withheld_rows: self.withheld_rows,
+            backfill: self.backfill,
         }
     }
 }
@@ -493,6 +496,7 @@ mod tests {
             oldest_age,
             lost_transactions: 0,
             withheld_rows: 0,
+            backfill: None,
         }
     }
 

@@ -79,6 +79,7 @@ mod tests {
             oldest_age,
             lost_transactions: 0,
             withheld_rows: 0,
+            backfill: None,
         };
         SenderProgress {
             stream: "orders".to_owned(),

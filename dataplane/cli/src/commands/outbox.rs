@@ -1,25 +1,25 @@
 //! Implements `pyramid outbox review`, which asks a person about what [`Review`] finds.
 
+mod repair;
 mod report;
+mod shared;
 
 use std::io::{self, IsTerminal as _};
-use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use clap::Subcommand;
-use pyramid_outbox::connection::Source;
-use pyramid_outbox::review::{self, Answer, Choice, Choices, Finding, Plan, Progress, Review};
-use pyramid_outbox::{Problem, Route};
+use pyramid_outbox::review::{self, Answer, Choice, Choices, Finding, Plan, Review};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_telemetry::commands;
 
+use self::shared::{Connected, DatabaseArgs, Steps, explain};
 use crate::backend::{Backend, BackendArgs};
 use crate::commands::stream::CursorClient;
-use crate::connection::{ChunkArgs, WriterTarget, get_stream};
+use crate::connection::{ChunkArgs, WriterTarget};
 use crate::exit::{ProblemsError, UsageError};
-use crate::output::{Output, ProgressIndicator, ask, confirm, pluralize, print_notice};
+use crate::output::{Output, ask, confirm, pluralize, print_notice};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -34,6 +34,8 @@ pub(crate) struct Args {
 enum Command {
     /// Compare an outbox with its stream, settle the withheld rows, and let it send again.
     Review(ReviewArgs),
+    /// Compare a captured table with its stream, and publish the differences.
+    Repair(repair::Args),
 }
 
 #[derive(Debug, clap::Args)]
@@ -51,19 +53,8 @@ struct ReviewArgs {
     #[arg(value_name = "STREAM")]
     stream: StreamName,
 
-    /// URL of the outbox's database, for a role that may `send`. Other users of the machine can see a
-    /// flag, so prefer the environment variable.
-    #[arg(
-        long,
-        env = "PYRAMID_OUTBOX_URL",
-        hide_env_values = true,
-        value_name = "URL"
-    )]
-    outbox_url: Option<String>,
-
-    /// Directory with that URL in the file `uri`, and optionally the database's CA in `ca.crt`.
-    #[arg(long, env = "PYRAMID_OUTBOX_DIR", value_name = "DIR")]
-    outbox_dir: Option<PathBuf>,
+    #[command(flatten)]
+    database: DatabaseArgs,
 
     /// Delete these rows: `different`, `new`, `unknown`, or the mark of a row. Separate several with commas.
     #[arg(long, value_name = "ROWS", value_delimiter = ',')]
@@ -149,43 +140,28 @@ impl ReviewArgs {
         Ok(choices)
     }
 
-    /// Returns the databases to review. The variables may be meant for another of `pyramid dev`'s databases,
-    /// so the review opens the named one first, and the others only if that one lacks the stream.
-    fn sources(&self, target: &WriterTarget) -> [Vec<Source>; 2] {
-        let url = self.outbox_url.clone().map(Source::Url);
-        let named = url.or_else(|| self.outbox_dir.clone().map(Source::Directory));
-        [
-            named.into_iter().collect(),
-            target.dev_outboxes(&self.stream),
-        ]
-    }
-
     fn can_ask(&self) -> bool {
         !self.yes && !self.dry_run && io::stdin().is_terminal()
     }
 }
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let Command::Review(review_args) = args.command;
     let backend = args.backend.resolve()?;
+    match args.command {
+        Command::Review(args) => Box::pin(run_review(backend, args, output)).await,
+        Command::Repair(args) => Box::pin(repair::run(backend, args, output)).await,
+    }
+}
+
+async fn run_review(
+    backend: Backend,
+    review_args: ReviewArgs,
+    output: &mut Output,
+) -> anyhow::Result<()> {
     let choices = review_args.choices()?;
     let is_on_cluster = matches!(backend, Backend::Cluster(_));
-    let (target, stream) = backend.resolve_stream(review_args.stream.clone()).await?;
-    let client = target.client().await?;
-    get_stream(&client, &stream, target.access()).await?;
-    let sources = review_args.sources(&target);
-    if sources.iter().all(Vec::is_empty) {
-        let message = format!(
-            "no outbox is known for {stream}; name a stream of `pyramid dev --outbox`, or set \
-             PYRAMID_OUTBOX_URL to a URL at which this machine reaches the database"
-        );
-        return Err(UsageError(message).into());
-    }
-    let fetcher = target.fetcher(review_args.chunks.clone())?;
-    let route = Route {
-        stream: stream.to_string(),
-        client,
-    };
+    let connecting = Connected::new(backend, &review_args.stream, &review_args.database, &review_args.chunks);
+    let Connected { target, stream, route, fetcher, sources } = Box::pin(connecting).await?;
     let mut session = Session {
         args: &review_args,
         progress: &Steps::default(),
@@ -239,7 +215,7 @@ impl Session<'_> {
         choices: Choices,
     ) -> anyhow::Result<u64> {
         let args = self.args;
-        if let Some(resumption) = self.end_step(Box::pin(review.find_resumption()).await)? {
+        if let Some(resumption) = self.progress.end(Box::pin(review.find_resumption()).await)? {
             report::print_resumption(self.output, database, &resumption)?;
             if args.dry_run {
                 return Ok(1);
@@ -247,7 +223,7 @@ impl Session<'_> {
                 confirm("Continue from there?").await?;
             }
             let mut cursors = self.cursors().await?;
-            let (change, lost_count) = self.end_step(Box::pin(review.resume(&resumption)).await)?;
+            let (change, lost_count) = self.progress.end(Box::pin(review.resume(&resumption)).await)?;
             cursors
                 .change(change)
                 .await
@@ -255,17 +231,17 @@ impl Session<'_> {
             report::print_resumed(self.output, database, lost_count)?;
         }
         if !args.dry_run {
-            self.end_step(review.gather().await)?;
+            self.progress.end(review.gather().await)?;
         }
         let again = args
             .publish_again
             .as_deref()
             .map(|it| find_subscription(&review, it));
         let again = again.transpose()?;
-        let mut plan = self.end_step(Box::pin(review.compare(again.as_deref())).await)?;
+        let mut plan = self.progress.end(Box::pin(review.compare(again.as_deref())).await)?;
         if let Some(answer) = self.answer(&plan, database).await? {
             self.change_cursors(review.answer(&plan, answer)).await?;
-            plan = self.end_step(Box::pin(review.compare(again.as_deref())).await)?;
+            plan = self.progress.end(Box::pin(review.compare(again.as_deref())).await)?;
         }
         // Released rows pass any watermark, so it must go only if the replay is still to come.
         let is_before_replay = !plan.counts().contains_key(&Finding::Again);
@@ -285,7 +261,7 @@ impl Session<'_> {
             }
             let changes_watermarks = !forgotten.is_empty();
             let settling = Box::pin(review.settle(&mut plan, &choices, changes_watermarks));
-            outcome = self.end_step(settling.await)?;
+            outcome = self.progress.end(settling.await)?;
             self.change_cursors(forgotten).await?;
             review.commit(changes_watermarks).await.map_err(explain)?;
             if changes_watermarks {
@@ -381,12 +357,6 @@ impl Session<'_> {
         }
         Ok(())
     }
-
-    /// Clears the progress indicator, so that the next line can be printed.
-    fn end_step<T>(&self, result: Result<T, Problem>) -> anyhow::Result<T> {
-        self.progress.0.lock().take();
-        result.map_err(explain)
-    }
 }
 
 async fn ask_choice(rows: &str) -> anyhow::Result<Option<Choice>> {
@@ -418,30 +388,3 @@ fn find_subscription(review: &Review<'_>, name: &str) -> anyhow::Result<String> 
     }
 }
 
-fn explain(problem: Problem) -> anyhow::Error {
-    let commands = (1..)
-        .zip(problem.commands)
-        .map(|(number, it)| format!("; command {number}: {it}"));
-    anyhow!(
-        "{}{}",
-        problem.message,
-        commands.collect::<Vec<_>>().concat()
-    )
-}
-
-/// Shows the current step, if there is one.
-#[derive(Default)]
-struct Steps(parking_lot::Mutex<Option<ProgressIndicator>>);
-
-impl Progress for Steps {
-    fn start(&self, step: &'static str, total: Option<u64>) {
-        self.0
-            .lock()
-            .get_or_insert_with(ProgressIndicator::steps)
-            .step(step, total);
-    }
-
-    fn advance(&self, count: u64) {
-        self.0.lock().iter().for_each(|it| it.add(count));
-    }
-}

@@ -29,7 +29,7 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 21] = [
+const EXPECTED_ERRORS: [(&str, &str); 22] = [
     ("verify --after-recovery", "shows no finished recovery"),
     ("discard 1830571946205", "no object of epoch"),
     ("--unchanged-since 4711", "recreated"),
@@ -41,6 +41,7 @@ const EXPECTED_ERRORS: [(&str, &str); 21] = [
     ),
     ("test-app", "cannot be reached"),
     ("outbox review", "no outbox is known for invoices"),
+    ("outbox repair", "no outbox is known for payments"),
     ("sub status billing -n", "no kubeconfig found: "),
     ("sub wait billing -n", "no kubeconfig found: "),
     ("sub wait dev-orders", "has not applied everything within"),
@@ -167,6 +168,9 @@ impl ExampleSandbox {
             "outbox review" => {
                 self.shell("pyramid stream create invoices").ok();
             }
+            "outbox repair" => {
+                self.shell("pyramid stream create payments").ok();
+            }
             "sub skip" => {
                 self.shell("seq 50 | pyramid stream append orders --key a")
                     .ok();
@@ -278,7 +282,7 @@ impl ExampleSandbox {
             outcome = self.shell(&format!("{typed} --yes"));
         }
         if let Some((_, error)) = expected_error {
-            let is_usage_error = line.contains("outbox review");
+            let is_usage_error = line.contains("outbox review") || line.contains("outbox repair");
             let printed = outcome.expect_failure(if is_usage_error { 2 } else { 1 });
             assert!(printed.contains(error), "{line}: {printed}");
             return;

@@ -1,6 +1,6 @@
 -- Forms a new batch after `base`, which is the chain's last batch, and raises id_bound if possible.
 -- `batch_name` is NULL if no row waits.
--- `drawn_id` is from pyramid_outbox_drawn_id. Only this function puts rows into a new batch. The pusher can then take
+-- `drawn_id` is from pyramid_outbox_drawn_id. Only this function and a backfill put rows into a new batch. The pusher can then take
 -- rows out again, with pyramid_outbox_withhold.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_form_batch(
     base @schema@.pyramid_outbox_batches, server_since bigint, drawn_id bigint,
@@ -99,8 +99,7 @@ BEGIN
     END IF;
     row_count := cardinality(chosen);
     IF row_count > 0 THEN
-        batch_name := (base.number + 1) || ':'
-            || (left(split_part(base.name, ':', 2), 8) || lpad(to_hex(server_since), 12, '0') || right(gen_random_uuid()::text, 12))::uuid;
+        batch_name := @schema@.pyramid_outbox_next_name(base.number, base.name, server_since);
         first_mark := chosen[1];
         INSERT INTO @schema@.pyramid_outbox_batches
             (stream, number, name, record_count, marks, number_bound, id_bound, last_id, settling_id, settling_xid)
@@ -175,12 +174,8 @@ BEGIN
             outcome := 'other_stream';
             RETURN;
         END IF;
-        -- Start the chain with batch 0. Its name is not random, so a database that is restored from an
-        -- earlier backup derives the same name. The name depends on the stream, because a relay can
-        -- copy the headers of one stream into another, and the two chains must not be confused.
-        INSERT INTO @schema@.pyramid_outbox_batches (stream, number, name, record_count, marks, archived_at)
-        VALUES (stream_name, 0, '0:' || left(encode(sha256(convert_to(caller_id || ' ' || stream_name, 'UTF8')), 'hex'), 32)::uuid, 0, '{}', now())
-        RETURNING * INTO last;
+        PERFORM @schema@.pyramid_outbox_start_chain(stream_name, caller_id);
+        SELECT * INTO last FROM @schema@.pyramid_outbox_last_batch(stream_name);
     END IF;
     IF chain.target IS DISTINCT FROM new_target THEN
         IF EXISTS (

@@ -52,6 +52,10 @@ BEGIN
         lost_count := lost_count + added_count;
     END LOOP;
 
+    -- A captured table no longer matches its stream. A review ends with an empty batch, and may have left records out.
+    UPDATE @schema@.pyramid_outbox_streams SET diverged_at = clock_timestamp()
+    WHERE stream = stream_name AND (lost_count > 0 OR batches @> '[{"marks": "{}"}]');
+
     -- Raise the bound as a new batch would, or each poll would pass all entries that have left the queue here.
     -- Check that the transactions have ended before reading the queue, so that the read sees their rows.
     SELECT * INTO last FROM @schema@.pyramid_outbox_last_batch(stream_name) WHERE @schema@.pyramid_outbox_is_settled(settling_xid);

@@ -69,6 +69,19 @@ STABLE LANGUAGE sql AS $$
     SELECT * FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name ORDER BY number DESC LIMIT 1
 $$;
 
+-- Starts a chain with batch 0. Its name is not random, so a database that is restored from an earlier backup derives
+-- the same name. The name depends on the stream, because a relay can copy the headers of one stream into another, and
+-- the two chains must not be confused.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_start_chain(stream_name text, identity uuid) RETURNS void LANGUAGE sql AS $$
+    INSERT INTO @schema@.pyramid_outbox_batches (stream, number, name, record_count, marks, archived_at)
+    VALUES (stream_name, 0, '0:' || left(encode(sha256(convert_to(identity || ' ' || stream_name, 'UTF8')), 'hex'), 32)::uuid, 0, '{}', now())
+$$;
+
+-- Draws the name of the batch after this one.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_next_name(number bigint, name text, server_since bigint) RETURNS text LANGUAGE sql AS $$
+    SELECT (number + 1) || ':' || (left(split_part(name, ':', 2), 8) || lpad(to_hex(server_since), 12, '0') || right(gen_random_uuid()::text, 12))::uuid
+$$;
+
 -- Returns the number of the last batch that is known to be archived. The archived batches are the start of the
 -- chain, and millions of other batches can follow after a restore or an outage, so the function bisects.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_last_archived(stream_name text) RETURNS bigint STABLE LANGUAGE plpgsql AS $$
@@ -186,6 +199,9 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_cut(stream_name text, base bi
 DECLARE
     removed_marks uuid[];
 BEGIN
+    -- A recovery has lost backfilled rows that were deleted when they were archived.
+    PERFORM @schema@.pyramid_outbox_capture_rewind(stream_name)
+    WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > base AND is_backfill AND marks = '{}');
     WITH removed AS (DELETE FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > base RETURNING number, marks)
     SELECT array_agg(mark ORDER BY number, place) INTO removed_marks FROM removed, unnest(marks) WITH ORDINALITY AS listed (mark, place);
     IF removed_marks IS NOT NULL THEN

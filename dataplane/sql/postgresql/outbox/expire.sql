@@ -16,9 +16,13 @@ DECLARE
     oldest bigint;
     expired bigint;
     expired_marks uuid[];
+    has_capture boolean;
+    goal bigint;
+    purged_rows bigint := 0;
 BEGIN
-    PERFORM @schema@.pyramid_outbox_lock(stream_name);
+    has_capture := (@schema@.pyramid_outbox_lock(stream_name)).capture_tables IS NOT NULL;
     archived := @schema@.pyramid_outbox_number(stream_name, archived_name);
+    goal := archived;
     IF archived IS NULL THEN
         SELECT 0, false INTO row_count, has_more;
         RETURN;
@@ -27,6 +31,9 @@ BEGIN
     SELECT number INTO oldest FROM @schema@.pyramid_outbox_batches
     WHERE stream = stream_name AND number >= last.number_bound ORDER BY number LIMIT 1;
     noted := least(@schema@.pyramid_outbox_last_archived(stream_name), archived);
+    IF has_capture THEN
+        SELECT * INTO archived, purged_rows FROM @schema@.pyramid_outbox_purge_backfill(stream_name, noted, goal);
+    END IF;
     UPDATE @schema@.pyramid_outbox_batches SET archived_at = now()
     WHERE stream = stream_name AND number > noted AND number <= least(archived, noted + batches_max);
     GET DIAGNOSTICS row_count = ROW_COUNT;
@@ -57,9 +64,9 @@ BEGIN
     IF expired > last.number_bound + bound_lag_max THEN
         UPDATE @schema@.pyramid_outbox_batches SET number_bound = expired WHERE stream = stream_name AND number = last.number;
     END IF;
-    row_count := row_count + cardinality(expired_marks);
+    row_count := row_count + cardinality(expired_marks) + purged_rows;
 
-    has_more := archived > noted + batches_max OR EXISTS (
+    has_more := goal > least(archived, noted + batches_max) OR EXISTS (
         SELECT FROM @schema@.pyramid_outbox_batches
         WHERE stream = stream_name AND number = expired + 1 AND number <= archived AND archived_at <= due_before
     );

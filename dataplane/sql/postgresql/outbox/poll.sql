@@ -124,6 +124,7 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_poll(streams text[], cursors 
 RETURNS TABLE (
     stream text, database_id uuid, sender text, claimed_at timestamptz, other_server text, target text, last_batch text,
     is_at_start boolean, has_waiting boolean, needs_bound boolean, needs_expiry boolean,
+    capture_state text, capture_problem text, backfilled_rows bigint, estimated_rows bigint,
     unsent_rows bigint, oldest_age_ms bigint, lost_rows bigint, withheld_rows bigint, is_stopped boolean, copy_id integer, is_new_copy boolean
 ) STABLE LANGUAGE plpgsql AS $$
 DECLARE
@@ -190,6 +191,11 @@ BEGIN
                 SELECT id FROM @schema@.pyramid_outbox AS o WHERE o.stream = polled.name AND NOT is_tracked AND id >= 1::bigint << 62
                 ORDER BY id DESC LIMIT withheld_rows_max
             ) AS withheld;
+            capture_state := NULL;
+            IF @schema@.pyramid_outbox_is_captured(stream) THEN
+                SELECT c.state, c.problem, c.backfilled_rows, c.estimated_rows INTO capture_state, capture_problem, backfilled_rows, estimated_rows
+                FROM @schema@.pyramid_outbox_capture_state(stream) AS c;
+            END IF;
             unsent_rows := 0;
             oldest_age_ms := 0;
             IF has_waiting OR NOT coalesce(cursors[polled.place] = last_batch, polled.archived_at IS NOT NULL OR last_batch IS NULL) THEN
@@ -204,10 +210,10 @@ END $$;
 
 -- Returns how far a stream is sent, all in one snapshot, and changes nothing: the range of the ids of its
 -- waiting rows, its last batch, and the numbers of that batch, of the cursor's batch and of the batch
--- `goal_name`. A number is NULL if the chain lacks the batch.
+-- `goal_name`. A number is NULL if the chain lacks the batch. `capture_state` shows whether a backfill owes rows.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_progress(
     stream_name text, cursor_value text, goal_name text, OUT database_id uuid, OUT first_waiting_id bigint, OUT last_waiting_id bigint,
-    OUT last_batch text, OUT last_number bigint, OUT cursor_number bigint, OUT goal_number bigint
+    OUT last_batch text, OUT last_number bigint, OUT cursor_number bigint, OUT goal_number bigint, OUT capture_state text
 ) STABLE LANGUAGE plpgsql AS $$
 DECLARE
     bound bigint;
@@ -225,4 +231,7 @@ BEGIN
     END IF;
     cursor_number := @schema@.pyramid_outbox_number(stream_name, cursor_value);
     goal_number := @schema@.pyramid_outbox_number(stream_name, goal_name);
+    IF @schema@.pyramid_outbox_is_captured(stream_name) THEN
+        capture_state := (@schema@.pyramid_outbox_capture_state(stream_name)).state;
+    END IF;
 END $$;

@@ -8,7 +8,10 @@ BEGIN
         RAISE invalid_parameter_value USING MESSAGE =
             'pyramid_outbox_allow needs a stream of this outbox, and its target. Copy the call from the pusher''s log';
     END IF;
-    PERFORM @schema@.pyramid_outbox_lock(stream_name);
+    -- The new stream lacks the rows of a captured table.
+    IF (@schema@.pyramid_outbox_lock(stream_name)).target IS DISTINCT FROM new_target THEN
+        PERFORM @schema@.pyramid_outbox_capture_rewind(stream_name);
+    END IF;
     UPDATE @schema@.pyramid_outbox_streams
     SET database_id = coalesce(database_id, settings.database_id), target = new_target, has_had_cursor = false,
         replaced_cluster_id = nullif(split_part(target, '/', 1), split_part(new_target, '/', 1)),

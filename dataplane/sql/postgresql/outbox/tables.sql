@@ -74,6 +74,8 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_batches', $table$(
     settling_xid xid8 NOT NULL DEFAULT '0',
     -- The marks of the batch's rows, in the order of their records.
     marks uuid[] NOT NULL,
+    -- The batch of a backfill loses its rows and its marks as soon as it is archived.
+    is_backfill boolean NOT NULL DEFAULT false,
     PRIMARY KEY (stream, number)
 )$table$);
 
@@ -100,6 +102,17 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_streams', $table$(
     -- count how often the tables were copied, so a copy counts as newer than its original.
     server text,
     server_since bigint NOT NULL DEFAULT 0,
+    -- The tables that hold the rows of the stream's capture, in the order of their backfill, and the values of its enums.
+    capture_tables regclass[],
+    capture_labels text[],
+    -- The backfill has finished this many tables, and has published the next one up to backfill_key.
+    backfilled_tables integer NOT NULL DEFAULT 0,
+    backfill_key bytea,
+    backfilled_rows bigint NOT NULL DEFAULT 0,
+    -- Why the backfill cannot publish its next row.
+    backfill_problem text,
+    -- The last time at which the stream may have come to differ from a captured table. A repair clears it.
+    diverged_at timestamptz,
     -- While the Writer is in this epoch, no earlier server can have appended a batch with a number
     -- above inherited_number_max. Another server's batch with a higher number proves a second live
     -- database.
@@ -135,7 +148,9 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_settings', $table$(
     system_id bigint,
     -- Tells these tables from those that they were copied from, or is 0. A new copy has not been allowed to send yet.
     copy_id integer NOT NULL DEFAULT 0,
-    is_new_copy boolean NOT NULL DEFAULT false
+    is_new_copy boolean NOT NULL DEFAULT false,
+    -- The part of the time in which the pusher works on each backfill. 0 pauses the backfills.
+    backfill_share real NOT NULL DEFAULT 0.5 CHECK (backfill_share = 0 OR backfill_share BETWEEN 0.01::real AND 1)
 )$table$);
 
 IF (SELECT seqcache FROM pg_sequence WHERE seqrelid = '@schema@.pyramid_outbox_id_seq'::regclass) > 1 THEN

@@ -38,6 +38,7 @@ END $$;
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_order() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql AS $$
 DECLARE
     ignored text;
+    saved_lastval bigint;
 BEGIN
     -- Check the table before any column of NEW, whose type another role could have defined.
     IF TG_RELID <> '@schema@.pyramid_outbox'::regclass THEN
@@ -52,9 +53,11 @@ BEGIN
         ELSIF NOT @schema@.pyramid_outbox_track(NEW.ctid) THEN
             RETURN NULL;
         END IF;
-    ELSIF NEW.cause IS NOT NULL OR current_setting('pyramid.has_changed_new_row', true) = 'on' THEN
+    ELSIF NEW.cause IS NOT NULL OR NEW.id = 1 OR current_setting('pyramid.has_changed_new_row', true) = 'on' THEN
         IF NEW.cause IS NOT NULL THEN
             ignored := @schema@.pyramid_outbox_count_queued(NEW.stream, NEW.ctid);
+        ELSIF NEW.id = 1 THEN  -- The row is from a captured table.
+            saved_lastval := @schema@.pyramid_outbox_save_lastval();
         END IF;
         IF current_setting('pyramid.has_changed_new_row', true) = 'on' THEN
             SELECT stream INTO NEW.stream FROM @schema@.pyramid_outbox WHERE mark = NEW.mark AND is_tracked;
@@ -69,6 +72,9 @@ BEGIN
     IF NOT FOUND THEN
         PERFORM @schema@.pyramid_outbox_draw_first_identity();
         INSERT INTO @schema@.pyramid_outbox_queue (mark, id, stream) VALUES (NEW.mark, @schema@.pyramid_outbox_draw_id(), NEW.stream);
+    END IF;
+    IF saved_lastval IS NOT NULL THEN
+        saved_lastval := @schema@.pyramid_outbox_restore_lastval(saved_lastval);
     END IF;
     RETURN NULL;
 END $$;

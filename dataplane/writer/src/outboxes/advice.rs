@@ -1,7 +1,7 @@
 //! Words the advice about an outbox for the place where its pusher runs: with Secrets and annotations
 //! in a Pod, and with flags elsewhere. This module performs no I/O.
 
-use pyramid_protocol::outbox::{DATABASE, NOT_INSTALLED, NOT_LISTED, REVIEW_NEEDED, ROWS_EXPIRED};
+use pyramid_protocol::outbox::{CAPTURE_BROKEN, CAPTURE_GUIDE, REPAIR_NEEDED, DATABASE, NOT_INSTALLED, NOT_LISTED, REVIEW_NEEDED, ROWS_EXPIRED};
 use pyramid_protocol::pb::v1::{OutboxCause, OutboxHost, ReportOutboxRequest};
 use pyramid_telemetry::commands::Command;
 
@@ -86,7 +86,10 @@ impl<'a> Pusher<'a> {
 
     /// Returns how to review the outbox of a stream, as the end of a sentence.
     fn review(self, stream: &str) -> String {
-        let command = Command::new("outbox review", stream);
+        self.run_with_database(&Command::new("outbox review", stream))
+    }
+
+    fn run_with_database(self, command: &Command) -> String {
         if self.0.host() == OutboxHost::Dev {
             format!("run {command}")
         } else {
@@ -123,6 +126,20 @@ impl<'a> Pusher<'a> {
                      the stream to {}.",
                     self.name(),
                     self.stream_list()
+                );
+            }
+            CAPTURE_BROKEN => {
+                return format!(
+                    "A captured table in {database} cannot be published. For the cause and the remedy, \
+                     query pyramid_captures() there, or see {}, and {CAPTURE_GUIDE}#if-a-capture-fails.",
+                    self.log()
+                );
+            }
+            REPAIR_NEEDED => {
+                return format!(
+                    "New changes are sent, but the stream may differ from its captured table in \
+                     {database}. To publish the differences, {}; see {CAPTURE_GUIDE}#repair-the-stream.",
+                    self.run_with_database(&Command::new("outbox repair", stream))
                 );
             }
             NOT_INSTALLED => format!(

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pyramid_protocol::outbox::{
-    COUNTED_ROWS_MAX, PAUSE_CURSOR, REVIEW_NEEDED, ROWS_EXPIRED, WITHHELD_ROWS_MAX, is_transient,
+    CAPTURE_GUIDE, COUNTED_ROWS_MAX, PAUSE_CURSOR, REVIEW_NEEDED, ROWS_EXPIRED, WITHHELD_ROWS_MAX, is_transient,
 };
 use pyramid_protocol::pb::v1::{self as pb, OutboxCause, OutboxState};
 use pyramid_runtime::millis;
@@ -53,6 +53,8 @@ impl Outbox<'_> {
             OutboxState::NoSender
         } else if self.backlog().is_none() || self.uncounted_place().is_some() {
             OutboxState::RowsUnknown
+        } else if self.backlog().is_some_and(|it| it.backfill.is_some()) {
+            OutboxState::Backfilling
         } else {
             OutboxState::Sending
         }
@@ -68,6 +70,7 @@ impl Outbox<'_> {
             self.unserved_finding(),
             self.loss_finding(),
             self.withheld_finding(),
+            self.backfill_finding(),
             self.unknown_finding(),
         ];
         let findings = findings.into_iter().flatten();
@@ -231,6 +234,28 @@ impl Outbox<'_> {
             Some(_) | None => self.pusher()?.withheld(self.stream),
         };
         Some(Finding { summary, advice })
+    }
+
+    fn backfill_finding(&self) -> Option<Finding> {
+        let backfill = self.backlog()?.backfill?;
+        let rows = match backfill.estimated_rows {
+            total if total > backfill.rows => format!("{} of about {total}", backfill.rows),
+            _ => backfill.rows.to_string(),
+        };
+        Some(if backfill.is_paused {
+            Finding {
+                summary: format!("backfill paused at {rows} rows"),
+                advice: format!(
+                    "The stream lacks old rows of a captured table. To resume, raise backfill_share; see \
+                     {CAPTURE_GUIDE}#the-backfill."
+                ),
+            }
+        } else {
+            Finding {
+                summary: format!("backfilling at {rows} rows"),
+                advice: String::new(),
+            }
+        })
     }
 
     fn unknown_finding(&self) -> Option<Finding> {

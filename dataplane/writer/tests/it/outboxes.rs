@@ -447,6 +447,31 @@ async fn watermark_is_stored_with_records_and_is_no_outbox() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn backfill_is_shown_with_its_progress() {
+    use OutboxState::{Backfilling, Failing};
+    let (_machine, writer, tenants) = start().await;
+    let shop = tenants.tenant(TENANT_A);
+    for (error, estimated_rows, is_paused, state, summary) in [
+        ("", 90, false, Backfilling, "backfilling at 40 of about 90 rows"),
+        ("", 0, true, Backfilling, "backfill paused at 40 rows"),
+        ("CAPTURE_BROKEN", 39, false, Failing, "failing with CAPTURE_BROKEN, backfilling at 40 rows"),
+    ] {
+        let request = pb::ReportOutboxRequest {
+            error: error.into(),
+            backlog: Some(pb::OutboxBacklog {
+                backfill: Some(pb::Backfill { rows: 40, estimated_rows, is_paused }),
+                ..Default::default()
+            }),
+            ..backlog(0, 0)
+        };
+        report(&shop, request).await;
+        let outbox = statuses(&shop).await.outboxes.remove(0);
+        assert_eq!((outbox.state(), outbox.summary.as_str()), (state, summary));
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn withheld_rows_are_shown_with_their_command() {
     use OutboxState::{Failing, LostTransactions, RowsWithheld};
     let (_machine, writer, tenants) = start().await;

@@ -87,6 +87,7 @@ fn describe(outbox: &OutboxSummary) -> OutboxView {
         OutboxState::RowsWithheld => (False, reasons::ROWS_WITHHELD),
         OutboxState::NoSender => (Unknown, reasons::NO_PUSHERS),
         OutboxState::RowsUnknown | OutboxState::Unspecified => (Unknown, reasons::ROWS_UNKNOWN),
+        OutboxState::Backfilling => (True, reasons::BACKFILLING),
         OutboxState::Sending => (True, reasons::AS_EXPECTED),
     };
     let advice = commands::complete_with(&outbox.message, commands::add_namespace);

@@ -4,12 +4,13 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pyramid_protocol::pb::v1::{Header, Record};
+use pyramid_protocol::pb::v1::{Backfill, Header, Record};
 use pyramid_sql::REVISION;
 use tokio_postgres::SimpleQueryRow;
 
 use super::errors::{outdated, unexpected};
 use super::statement;
+use crate::backfill::{Capture, CaptureState};
 use crate::batch::{PendingBatch, Row};
 use crate::budget::Cost;
 use crate::duty::{Role, TableState};
@@ -48,6 +49,8 @@ pub(crate) struct PolledStream {
     pub(crate) table: TableState,
     pub(crate) backlog: Option<Backlog>,
     pub(crate) warning: Option<Problem>,
+    /// Only a poll with the backlog finds this out.
+    pub(crate) capture: Option<Capture>,
 }
 
 /// Returns the cost in a result of `pyramid_outbox_meter`, which a call without rows lacks. The result
@@ -175,6 +178,7 @@ pub(super) fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStr
             oldest_age: Duration::from_millis(required(row, "oldest_age_ms")?),
             lost_transactions: required(row, "lost_rows")?,
             withheld_rows: required(row, "withheld_rows")?,
+            backfill: parse_backfill(row)?,
         }),
         None => None,
     };
@@ -189,6 +193,7 @@ pub(super) fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStr
         Some(_) | None => None,
     };
     Ok(PolledStream {
+        capture: parse_capture(row, &stream)?,
         stream,
         sender: optional(row, "sender")?,
         table: TableState {
@@ -204,6 +209,31 @@ pub(super) fn parse_poll(row: &SimpleQueryRow, schema: &str) -> Result<PolledStr
         backlog,
         warning,
     })
+}
+
+/// Returns the progress in a row of a poll, if the backfill has rows left.
+fn parse_backfill(row: &SimpleQueryRow) -> Result<Option<Backfill>, Problem> {
+    let is_paused = match optional(row, "capture_state")? {
+        None | Some(CaptureState::Live | CaptureState::NeedsRepair | CaptureState::Broken) => {
+            return Ok(None);
+        }
+        Some(CaptureState::Backfilling | CaptureState::Stuck) => false,
+        Some(CaptureState::Paused) => true,
+    };
+    Ok(Some(Backfill {
+        rows: required(row, "backfilled_rows")?,
+        estimated_rows: required(row, "estimated_rows")?,
+        is_paused,
+    }))
+}
+
+fn parse_capture(row: &SimpleQueryRow, stream: &str) -> Result<Option<Capture>, Problem> {
+    let cause: String = optional(row, "capture_problem")?.unwrap_or_default();
+    let state: Option<CaptureState> = optional(row, "capture_state")?;
+    Ok(state.map(|state| Capture {
+        state,
+        problem: state.problem(stream, &cause),
+    }))
 }
 
 pub(super) fn parse_row(row: &tokio_postgres::Row) -> Result<Row, tokio_postgres::Error> {

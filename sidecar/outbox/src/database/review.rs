@@ -1,15 +1,17 @@
-//! [`ReviewSession`]: the calls of `pyramid outbox review`. Unlike a pusher's calls, several of them can
-//! share a transaction, so only [`ReviewSession::connect`] opens a connection.
+//! [`ReviewSession`]: the calls of `pyramid outbox review` and `repair`. Unlike a pusher's calls, several
+//! of them can share a transaction, so only [`ReviewSession::connect`] opens a connection.
 
 use pyramid_protocol::outbox::cursor_name;
 use serde::Deserialize;
 use tokio_postgres::SimpleQueryRow;
 
+use super::capture::{bytea, parse_step, step_arguments};
 use super::errors::unexpected;
 use super::quote::{array, literal, marks};
 use super::reply::{flag, optional, required};
 use super::session::{PREAMBLE, Session};
 use super::{Chain, store_arguments};
+use crate::backfill::{CaptureState, Step};
 use crate::batch::{self, SentBatch};
 use crate::cause::Cause;
 use crate::connection::{Connection, Source};
@@ -39,6 +41,16 @@ impl Description {
     pub(crate) fn cursor_name(&self) -> String {
         cursor_name(&self.database_id)
     }
+}
+
+/// The state of a capture, for a repair.
+#[derive(Clone, Debug)]
+pub(crate) struct CaptureVersion {
+    pub(crate) state: CaptureState,
+    pub(crate) cause: String,
+    pub(crate) estimated_rows: u64,
+    /// Changes with each event that can make the stream differ from the table.
+    pub(crate) version: String,
 }
 
 /// What `pyramid_outbox_settle` does with rows.
@@ -182,6 +194,54 @@ impl ReviewSession {
             return Err(Problem::changed_during_review());
         }
         required(&row, "lost_count")
+    }
+
+    /// Describes the capture of a stream, if it has one.
+    pub(crate) async fn capture_version(&mut self, stream: &str) -> Result<Option<CaptureVersion>, Problem> {
+        let row = self.call_once("capture_version", &literal(stream)).await?;
+        let Some(state) = optional(&row, "state")? else {
+            return Ok(None);
+        };
+        Ok(Some(CaptureVersion {
+            state,
+            cause: optional(&row, "problem")?.unwrap_or_default(),
+            estimated_rows: required(&row, "estimated_rows")?,
+            version: required(&row, "version")?,
+        }))
+    }
+
+    /// Returns the keys of a captured table's next rows, each with the hash of its value.
+    pub(crate) async fn capture_page(
+        &mut self,
+        stream: &str,
+        after_key: Option<&[u8]>,
+    ) -> Result<Vec<(Vec<u8>, Hash)>, Problem> {
+        let after_key = after_key.map_or_else(|| "NULL::pg_catalog.bytea".to_owned(), bytea);
+        let arguments = format!("{}, {after_key}", literal(stream));
+        let rows = self.call("capture_page", &arguments).await?;
+        let parse = |row: &SimpleQueryRow| {
+            let bytes = |column| hex::decode(row.try_get(column).ok()??).ok();
+            Some((bytes("key")?, Hash::try_from(bytes("value_hash")?).ok()?))
+        };
+        let rows: Option<_> = rows.iter().map(parse).collect();
+        rows.ok_or_else(|| unexpected("key"))
+    }
+
+    /// Puts the waiting changes into a batch, and the current state of the first keys into the next one.
+    pub(crate) async fn publish_keys(
+        &mut self,
+        chain: Chain<'_>,
+        cursor: &str,
+        keys: &[Vec<u8>],
+    ) -> Result<Step, Problem> {
+        let arguments = format!("{}, {}", chain.arguments(), step_arguments(cursor, Some(keys)));
+        parse_step(&self.call_once("backfill", &arguments).await?)
+    }
+
+    /// Ends the error of a capture. Returns `false` if the capture no longer has this version.
+    pub(crate) async fn settle_capture(&mut self, stream: &str, version: &str) -> Result<bool, Problem> {
+        let arguments = format!("{}, {}", literal(stream), literal(version));
+        flag(&self.call_once("capture_settle", &arguments).await?, "is_settled")
     }
 
     async fn call_once(

@@ -15,6 +15,7 @@ macro_rules! pages {
 
 /// The path and the Markdown of each page. `.dockerignore` must include them.
 const PAGES: &[(&str, &str)] = pages![
+    "docs/guides/capture-a-table.md",
     "docs/guides/change-a-database.md",
     "docs/guides/fail-over-to-another-region.md",
     "docs/guides/fix-a-halted-subscription.md",

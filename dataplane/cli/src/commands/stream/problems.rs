@@ -54,7 +54,8 @@ pub(crate) fn find(info: &pb::StreamInfo, now_ms: u64) -> Vec<Problem> {
 
 /// The Writer judges an outbox, and has the advice.
 fn of_outbox(outbox: &pb::OutboxStatus) -> Option<Problem> {
-    if outbox.state() == OutboxState::Sending && outbox.message.is_empty() {
+    let is_working = matches!(outbox.state(), OutboxState::Sending | OutboxState::Backfilling);
+    if is_working && outbox.message.is_empty() {
         return None;
     }
     let title = format!("has an outbox: {}", outbox.summary);
@@ -69,6 +70,7 @@ pub(crate) fn outbox_severity(state: OutboxState) -> Severity {
         | OutboxState::RowsWithheld
         | OutboxState::NoSender
         | OutboxState::RowsUnknown
+        | OutboxState::Backfilling
         | OutboxState::Sending
         | OutboxState::Unspecified => Warning,
     }
@@ -90,6 +92,9 @@ pub(crate) fn outbox_json(outbox: &pb::OutboxStatus) -> Value {
         "oldest_age_ms": outbox.backlog.map(|it| it.oldest_age_ms),
         "lost_transactions": outbox.backlog.map(|it| it.lost_transactions),
         "withheld_rows": outbox.backlog.map(|it| it.withheld_rows),
+        "backfill": outbox.backlog.and_then(|it| it.backfill).map(|it| {
+            json!({ "rows": it.rows, "estimated_rows": it.estimated_rows, "is_paused": it.is_paused })
+        }),
     })
 }
 

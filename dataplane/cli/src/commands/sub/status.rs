@@ -62,8 +62,9 @@ shards. The totals in the first line cover all streams.
 Each shard has its own row, such as orders#5/32. Its LAG counts all records after its position, also
 those of other shards. A shard that always lags most has a hot key.
 
-Rows that are still in an outbox are in no lag. If the outbox of a stream is not sending, the first
-line says so. To wait until all rows are applied, use `pyramid sub wait`.
+Rows that are still in an outbox are in no lag. If the outbox of a stream is not sending, or is
+backfilling a table, the first line says so. To wait until all rows are applied, use
+`pyramid sub wait`.
 
 NEXT is the offset that the next appended record gets. ACCEPTED is the offset that the application
 has stored, and SOURCE is where that position is from:

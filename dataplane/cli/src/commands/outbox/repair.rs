@@ -1,0 +1,140 @@
+//! Implements `pyramid outbox repair`, which makes a stream agree with its captured table.
+
+use anyhow::{Context as _, bail};
+use pyramid_outbox::review::{Difference, Differences, Review};
+use pyramid_protocol::StreamName;
+use pyramid_telemetry::commands::Command;
+use pyramid_telemetry::terminal::escape;
+use serde_json::json;
+
+use super::shared::{Connected, DatabaseArgs, Steps, explain};
+use crate::backend::Backend;
+use crate::connection::ChunkArgs;
+use crate::exit::ProblemsError;
+use crate::output::{Output, confirm, format_table, pluralize};
+
+/// The number of keys that are shown of the rows that may be erased.
+const SHOWN_KEYS_MAX: usize = 20;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  pyramid outbox repair payments            # Show the differences, and ask
+  pyramid outbox repair payments --dry-run  # Only check that the stream has the table's rows
+
+The command connects to the table's database, and needs a running pusher. Your application can keep
+writing. It exits with 3 if differences remain. You can interrupt it, and repeat it.")]
+pub(super) struct Args {
+    /// The stream of the capture.
+    #[arg(value_name = "STREAM")]
+    stream: StreamName,
+
+    #[command(flatten)]
+    database: DatabaseArgs,
+
+    /// Also publish rows whose content may have been erased from the stream. First delete the erased
+    /// persons from the table.
+    #[arg(long)]
+    include_erased: bool,
+
+    /// Only show the differences.
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+
+    #[command(flatten)]
+    chunks: ChunkArgs,
+}
+
+pub(super) async fn run(backend: Backend, args: Args, output: &mut Output) -> anyhow::Result<()> {
+    let connecting = Connected::new(backend, &args.stream, &args.database, &args.chunks);
+    let connected = Box::pin(connecting).await?;
+    let steps = Steps::default();
+    for source in connected.sources.iter().flatten() {
+        let name = source.name();
+        let opening = Review::open(source.clone(), &connected.route, &connected.fetcher, &steps);
+        let review = Box::pin(opening).await.map_err(explain);
+        if let Some(review) = review.with_context(|| format!("open {name}"))? {
+            let stream = &connected.stream;
+            return Box::pin(repair(review, &name, stream, &args, &steps, output)).await;
+        }
+    }
+    let stream = &connected.stream;
+    bail!("that database has no outbox for {stream}; check PYRAMID_OUTBOX_URL")
+}
+
+async fn repair(
+    mut review: Review<'_>,
+    database: &str,
+    stream: &StreamName,
+    args: &Args,
+    steps: &Steps,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let mut differences = steps.end(Box::pin(review.compare_table()).await)?;
+    print_differences(output, database, &mut differences)?;
+    let erased = differences.count(Difference::MaybeErased);
+    let held = if args.include_erased { 0 } else { erased };
+    let all =
+        differences.count(Difference::Changed) + differences.count(Difference::Deleted) + erased;
+    let records = pluralize(all - held, "record");
+    if args.dry_run && all > 0 {
+        let keys = pluralize(all, "key");
+        return Err(ProblemsError(format!("{stream} differs from its table in {keys}")).into());
+    } else if args.dry_run {
+        return Ok(());
+    } else if all > held && !args.yes {
+        confirm(&format!("Publish {records} to {stream}?")).await?;
+    }
+
+    let repairing = Box::pin(review.repair(&mut differences, args.include_erased));
+    let is_complete = steps.end(repairing.await)?;
+    let text = match is_complete {
+        true => format!("Published {records}. The stream agrees with the table."),
+        false => format!("Published {records}."),
+    };
+    let json = json!({
+        "database": database, "step": "repaired", "published_rows": all - held, "is_complete": is_complete,
+    });
+    output.print(&text, &json)?;
+    if is_complete {
+        return Ok(());
+    }
+    let command = Command::new("outbox repair", stream.as_str()).flag("--include-erased");
+    let message = format!(
+        "left out {} that may have been erased from {stream}; delete the erased persons from the \
+         table again, and then run {command}",
+        pluralize(held, "row")
+    );
+    Err(ProblemsError(message).into())
+}
+
+fn print_differences(
+    output: &mut Output,
+    database: &str,
+    differences: &mut Differences,
+) -> anyhow::Result<()> {
+    let changed = differences.count(Difference::Changed);
+    let deleted = differences.count(Difference::Deleted);
+    let erased = differences.count(Difference::MaybeErased);
+    let keys = differences.keys(|it| it == Difference::MaybeErased)?;
+    let keys = keys.take(SHOWN_KEYS_MAX);
+    let keys = keys.map(|key| key.map(|it| escape(&it).into_owned()));
+    let keys: Vec<_> = keys.collect::<Result<_, _>>()?;
+    let rows = [
+        ("changed", changed, "the stream lacks the table's row"),
+        ("deleted", deleted, "the table has no such row"),
+        ("maybe erased", erased, "the stream lacks the table's row, and may have erased it"),
+    ];
+    let rows = rows.map(|(name, count, meaning)| vec![name.to_owned(), meaning.to_owned(), count.to_string()]);
+    let mut lines = format_table(2, &["DIFFERENCE", "MEANING", "KEYS"], &rows);
+    lines.extend(keys.iter().map(|it| format!("maybe erased: {it}")));
+    let json = json!({
+        "database": database, "step": "differences", "changed_rows": changed, "deleted_rows": deleted,
+        "maybe_erased_rows": erased, "maybe_erased_keys": keys,
+    });
+    output.print_all(lines, [json])
+}
