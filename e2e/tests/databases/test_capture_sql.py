@@ -274,3 +274,24 @@ class Steps(CaptureSql):
             self.assertTrue(is_denied(as_role(db, "pusher"), statement), statement)
         as_role(db, "postgres").query("SET session_replication_role = replica; INSERT INTO item VALUES (2, 2)")
         self.assertEqual(numbers(pusher), {"1": 1, "2": 2})
+
+
+class Moves(CaptureSql):
+    def test_backfill_continues_after_an_upgrade_and_a_move(self):
+        pusher = self.capture("item", rows="INSERT INTO item SELECT i, i FROM generate_series(1, 2500) AS i")
+        pusher.step()
+        pusher.send()
+        self.server.upgrade()
+        self.assertEqual(self.db.query("SELECT state, backfilled_rows FROM pyramid_captures()"), [("backfilling", 1000)])
+        self.server.admin.query("ALTER SYSTEM SET wal_level = logical")
+        self.server.crash()
+        self.server.start(self.server.data)
+        moved = self.server.move_logically()
+        self.db.query("UPDATE item SET n = 0 WHERE id IN (1, 2000)")
+        self.server.end_move(moved)
+        self.assertEqual(moved.value("SELECT count(*) FROM pyramid_outbox"), 1002)
+        moved.query("UPDATE item SET n = -1 WHERE id = 1")
+        pusher.connection = self.enterContext(moved.connect())
+        pusher.connection.execute("SELECT pyramid_outbox_hold('item'); UPDATE pyramid_outbox_settings SET is_new_copy = false")
+        self.assertEqual(numbers(pusher), dict(moved.query("SELECT id::text, n FROM item")))
+        self.assertEqual(len(pusher.records()), 2503)

@@ -365,7 +365,11 @@ impl Database {
 
     /// Takes a step of a captured table's backfill, if the stream has all batches.
     pub(crate) async fn backfill(&self, chain: Chain<'_>, cursor: &str) -> Result<Step, Problem> {
-        let arguments = format!("{}, {}", chain.arguments(), capture::step_arguments(cursor, None));
+        let arguments = format!(
+            "{}, {}",
+            chain.arguments(),
+            capture::step_arguments(cursor, None)
+        );
         let reply = self.call("backfill", &arguments).await?;
         let step = capture::parse_step(reply.first()?)?;
         let work = Work {

@@ -1,8 +1,8 @@
 //! Implements `pyramid outbox review`, which asks a person about what [`Review`] finds.
 
+mod database;
 mod repair;
 mod report;
-mod shared;
 
 use std::io::{self, IsTerminal as _};
 use std::str::FromStr;
@@ -10,14 +10,15 @@ use std::str::FromStr;
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
 use pyramid_outbox::review::{self, Answer, Choice, Choices, Finding, Plan, Review};
+use pyramid_outbox::{Problem, Route};
 use pyramid_protocol::StreamName;
 use pyramid_protocol::pb::v1::change_cursors_request::Change;
 use pyramid_telemetry::commands;
 
-use self::shared::{Connected, DatabaseArgs, Steps, explain};
+use self::database::{DatabaseArgs, Steps, explain};
 use crate::backend::{Backend, BackendArgs};
 use crate::commands::stream::CursorClient;
-use crate::connection::{ChunkArgs, WriterTarget};
+use crate::connection::{ChunkArgs, WriterTarget, get_stream};
 use crate::exit::{ProblemsError, UsageError};
 use crate::output::{Output, ask, confirm, pluralize, print_notice};
 
@@ -147,21 +148,21 @@ impl ReviewArgs {
 
 pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
     let backend = args.backend.resolve()?;
-    match args.command {
-        Command::Review(args) => Box::pin(run_review(backend, args, output)).await,
-        Command::Repair(args) => Box::pin(repair::run(backend, args, output)).await,
-    }
-}
-
-async fn run_review(
-    backend: Backend,
-    review_args: ReviewArgs,
-    output: &mut Output,
-) -> anyhow::Result<()> {
+    let review_args = match args.command {
+        Command::Review(review_args) => review_args,
+        Command::Repair(args) => return Box::pin(repair::run(args, backend, output)).await,
+    };
     let choices = review_args.choices()?;
     let is_on_cluster = matches!(backend, Backend::Cluster(_));
-    let connecting = Connected::new(backend, &review_args.stream, &review_args.database, &review_args.chunks);
-    let Connected { target, stream, route, fetcher, sources } = Box::pin(connecting).await?;
+    let (target, stream) = backend.resolve_stream(review_args.stream.clone()).await?;
+    let client = target.client().await?;
+    get_stream(&client, &stream, target.access()).await?;
+    let sources = review_args.database.sources(&target, &review_args.stream)?;
+    let fetcher = target.fetcher(review_args.chunks.clone())?;
+    let route = Route {
+        stream: stream.to_string(),
+        client,
+    };
     let mut session = Session {
         args: &review_args,
         progress: &Steps::default(),
@@ -215,7 +216,7 @@ impl Session<'_> {
         choices: Choices,
     ) -> anyhow::Result<u64> {
         let args = self.args;
-        if let Some(resumption) = self.progress.end(Box::pin(review.find_resumption()).await)? {
+        if let Some(resumption) = self.end_step(Box::pin(review.find_resumption()).await)? {
             report::print_resumption(self.output, database, &resumption)?;
             if args.dry_run {
                 return Ok(1);
@@ -223,7 +224,7 @@ impl Session<'_> {
                 confirm("Continue from there?").await?;
             }
             let mut cursors = self.cursors().await?;
-            let (change, lost_count) = self.progress.end(Box::pin(review.resume(&resumption)).await)?;
+            let (change, lost_count) = self.end_step(Box::pin(review.resume(&resumption)).await)?;
             cursors
                 .change(change)
                 .await
@@ -231,17 +232,17 @@ impl Session<'_> {
             report::print_resumed(self.output, database, lost_count)?;
         }
         if !args.dry_run {
-            self.progress.end(review.gather().await)?;
+            self.end_step(review.gather().await)?;
         }
         let again = args
             .publish_again
             .as_deref()
             .map(|it| find_subscription(&review, it));
         let again = again.transpose()?;
-        let mut plan = self.progress.end(Box::pin(review.compare(again.as_deref())).await)?;
+        let mut plan = self.end_step(Box::pin(review.compare(again.as_deref())).await)?;
         if let Some(answer) = self.answer(&plan, database).await? {
             self.change_cursors(review.answer(&plan, answer)).await?;
-            plan = self.progress.end(Box::pin(review.compare(again.as_deref())).await)?;
+            plan = self.end_step(Box::pin(review.compare(again.as_deref())).await)?;
         }
         // Released rows pass any watermark, so it must go only if the replay is still to come.
         let is_before_replay = !plan.counts().contains_key(&Finding::Again);
@@ -261,7 +262,7 @@ impl Session<'_> {
             }
             let changes_watermarks = !forgotten.is_empty();
             let settling = Box::pin(review.settle(&mut plan, &choices, changes_watermarks));
-            outcome = self.progress.end(settling.await)?;
+            outcome = self.end_step(settling.await)?;
             self.change_cursors(forgotten).await?;
             review.commit(changes_watermarks).await.map_err(explain)?;
             if changes_watermarks {
@@ -357,6 +358,12 @@ impl Session<'_> {
         }
         Ok(())
     }
+
+    /// Clears the progress indicator, so that the next line can be printed.
+    fn end_step<T>(&self, result: Result<T, Problem>) -> anyhow::Result<T> {
+        self.progress.clear();
+        result.map_err(explain)
+    }
 }
 
 async fn ask_choice(rows: &str) -> anyhow::Result<Option<Choice>> {
@@ -387,4 +394,3 @@ fn find_subscription(review: &Review<'_>, name: &str) -> anyhow::Result<String> 
         ),
     }
 }
-

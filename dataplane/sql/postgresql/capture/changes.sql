@@ -103,11 +103,14 @@ DECLARE
     content text;
     ignored boolean;
 BEGIN
-    -- Logical replication, which runs no query, copies the outbox too.
+    -- A move by logical replication, whose workers run no query, copies the outbox too.
     IF current_setting('session_replication_role') = 'replica' AND current_query() IS NULL THEN
-        RETURN NULL;
+        IF EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid()) THEN
+            RETURN NULL;
+        END IF;
+    END IF;
     -- CASCADE has dropped a captured column. Writes continue, and the capture shows an error.
-    ELSIF to_regproc('@schema@.@capture@_value') IS NULL THEN
+    IF to_regproc('@schema@.@capture@_value') IS NULL THEN
         IF to_regprocedure('@schema@.@capture@()') IS NOT NULL THEN
             RETURN NULL;
         END IF;

@@ -151,7 +151,7 @@ BEGIN
     PERFORM @schema@.pyramid_outbox_capture_drop(stream_name);
     PERFORM @schema@.pyramid_outbox_capture_create(source, stream_name, names);
     PERFORM @schema@.pyramid_outbox_capture_rewind(stream_name);
-    UPDATE @schema@.pyramid_outbox_streams SET capture_labels = NULL WHERE stream = stream_name;
+    UPDATE @schema@.pyramid_outbox_streams SET capture_labels = NULL WHERE stream = stream_name AND capture_labels IS NOT NULL;
 EXCEPTION WHEN lock_not_available THEN
     RAISE lock_not_available USING MESSAGE =
         'pyramid_capture: another transaction is using ' || source || '. Nothing has changed. Call the function again when that has ended';

@@ -102,6 +102,14 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_streams', $table$(
     -- count how often the tables were copied, so a copy counts as newer than its original.
     server text,
     server_since bigint NOT NULL DEFAULT 0,
+    -- While the Writer is in this epoch, no earlier server can have appended a batch with a number
+    -- above inherited_number_max. Another server's batch with a higher number proves a second live
+    -- database.
+    epoch numeric,
+    inherited_number_max bigint,
+    -- Set when another live database has the same identity, to the age of that database's server
+    -- relative to this server. The newer of the two servers stops sending.
+    other_server text CHECK (other_server IN ('older', 'newer')),
     -- The tables that hold the rows of the stream's capture, in the order of their backfill, and the values of its enums.
     capture_tables regclass[],
     capture_labels text[],
@@ -112,15 +120,7 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_streams', $table$(
     -- Why the backfill cannot publish its next row.
     backfill_problem text,
     -- The last time at which the stream may have come to differ from a captured table. A repair clears it.
-    diverged_at timestamptz,
-    -- While the Writer is in this epoch, no earlier server can have appended a batch with a number
-    -- above inherited_number_max. Another server's batch with a higher number proves a second live
-    -- database.
-    epoch numeric,
-    inherited_number_max bigint,
-    -- Set when another live database has the same identity, to the age of that database's server
-    -- relative to this server. The newer of the two servers stops sending.
-    other_server text CHECK (other_server IN ('older', 'newer'))
+    diverged_at timestamptz
 )$table$);
 
 -- The records in a stream whose transactions this database has lost, in a failover or a restore. A

@@ -1,7 +1,10 @@
 //! Words the advice about an outbox for the place where its pusher runs: with Secrets and annotations
 //! in a Pod, and with flags elsewhere. This module performs no I/O.
 
-use pyramid_protocol::outbox::{CAPTURE_BROKEN, CAPTURE_GUIDE, REPAIR_NEEDED, DATABASE, NOT_INSTALLED, NOT_LISTED, REVIEW_NEEDED, ROWS_EXPIRED};
+use pyramid_protocol::outbox::{
+    CAPTURE_BROKEN, CAPTURE_GUIDE, DATABASE, NOT_INSTALLED, NOT_LISTED, REPAIR_NEEDED,
+    REVIEW_NEEDED, ROWS_EXPIRED,
+};
 use pyramid_protocol::pb::v1::{OutboxCause, OutboxHost, ReportOutboxRequest};
 use pyramid_telemetry::commands::Command;
 

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use pyramid_protocol::outbox::{
-    CAPTURE_GUIDE, COUNTED_ROWS_MAX, PAUSE_CURSOR, REVIEW_NEEDED, ROWS_EXPIRED, WITHHELD_ROWS_MAX, is_transient,
+    CAPTURE_GUIDE, COUNTED_ROWS_MAX, PAUSE_CURSOR, REVIEW_NEEDED, ROWS_EXPIRED, WITHHELD_ROWS_MAX,
+    is_transient,
 };
 use pyramid_protocol::pb::v1::{self as pb, OutboxCause, OutboxState};
 use pyramid_runtime::millis;

@@ -452,14 +452,30 @@ async fn backfill_is_shown_with_its_progress() {
     let (_machine, writer, tenants) = start().await;
     let shop = tenants.tenant(TENANT_A);
     for (error, estimated_rows, is_paused, state, summary) in [
-        ("", 90, false, Backfilling, "backfilling at 40 of about 90 rows"),
+        (
+            "",
+            90,
+            false,
+            Backfilling,
+            "backfilling at 40 of about 90 rows",
+        ),
         ("", 0, true, Backfilling, "backfill paused at 40 rows"),
-        ("CAPTURE_BROKEN", 39, false, Failing, "failing with CAPTURE_BROKEN, backfilling at 40 rows"),
+        (
+            "CAPTURE_BROKEN",
+            39,
+            false,
+            Failing,
+            "failing with CAPTURE_BROKEN, backfilling at 40 rows",
+        ),
     ] {
         let request = pb::ReportOutboxRequest {
             error: error.into(),
             backlog: Some(pb::OutboxBacklog {
-                backfill: Some(pb::Backfill { rows: 40, estimated_rows, is_paused }),
+                backfill: Some(pb::Backfill {
+                    rows: 40,
+                    estimated_rows,
+                    is_paused,
+                }),
                 ..Default::default()
             }),
             ..backlog(0, 0)

@@ -197,7 +197,10 @@ impl ReviewSession {
     }
 
     /// Describes the capture of a stream, if it has one.
-    pub(crate) async fn capture_version(&mut self, stream: &str) -> Result<Option<CaptureVersion>, Problem> {
+    pub(crate) async fn capture_version(
+        &mut self,
+        stream: &str,
+    ) -> Result<Option<CaptureVersion>, Problem> {
         let row = self.call_once("capture_version", &literal(stream)).await?;
         let Some(state) = optional(&row, "state")? else {
             return Ok(None);
@@ -234,14 +237,25 @@ impl ReviewSession {
         cursor: &str,
         keys: &[Vec<u8>],
     ) -> Result<Step, Problem> {
-        let arguments = format!("{}, {}", chain.arguments(), step_arguments(cursor, Some(keys)));
+        let arguments = format!(
+            "{}, {}",
+            chain.arguments(),
+            step_arguments(cursor, Some(keys))
+        );
         parse_step(&self.call_once("backfill", &arguments).await?)
     }
 
     /// Ends the error of a capture. Returns `false` if the capture no longer has this version.
-    pub(crate) async fn settle_capture(&mut self, stream: &str, version: &str) -> Result<bool, Problem> {
+    pub(crate) async fn settle_capture(
+        &mut self,
+        stream: &str,
+        version: &str,
+    ) -> Result<bool, Problem> {
         let arguments = format!("{}, {}", literal(stream), literal(version));
-        flag(&self.call_once("capture_settle", &arguments).await?, "is_settled")
+        flag(
+            &self.call_once("capture_settle", &arguments).await?,
+            "is_settled",
+        )
     }
 
     async fn call_once(

@@ -1,15 +1,16 @@
 //! Implements `pyramid outbox repair`, which makes a stream agree with its captured table.
 
 use anyhow::{Context as _, bail};
+use pyramid_outbox::Route;
 use pyramid_outbox::review::{Difference, Differences, Review};
 use pyramid_protocol::StreamName;
 use pyramid_telemetry::commands::Command;
 use pyramid_telemetry::terminal::escape;
 use serde_json::json;
 
-use super::shared::{Connected, DatabaseArgs, Steps, explain};
+use super::database::{DatabaseArgs, Steps, explain};
 use crate::backend::Backend;
-use crate::connection::ChunkArgs;
+use crate::connection::{ChunkArgs, get_stream};
 use crate::exit::ProblemsError;
 use crate::output::{Output, confirm, format_table, pluralize};
 
@@ -49,21 +50,26 @@ pub(super) struct Args {
     chunks: ChunkArgs,
 }
 
-pub(super) async fn run(backend: Backend, args: Args, output: &mut Output) -> anyhow::Result<()> {
-    let connecting = Connected::new(backend, &args.stream, &args.database, &args.chunks);
-    let connected = Box::pin(connecting).await?;
+pub(super) async fn run(args: Args, backend: Backend, output: &mut Output) -> anyhow::Result<()> {
+    let (target, stream) = backend.resolve_stream(args.stream.clone()).await?;
+    let client = target.client().await?;
+    get_stream(&client, &stream, target.access()).await?;
+    let sources = args.database.sources(&target, &args.stream)?;
+    let fetcher = target.fetcher(args.chunks.clone())?;
+    let route = Route {
+        stream: stream.to_string(),
+        client,
+    };
     let steps = Steps::default();
-    for source in connected.sources.iter().flatten() {
+    for source in sources.into_iter().flatten() {
         let name = source.name();
-        let opening = Review::open(source.clone(), &connected.route, &connected.fetcher, &steps);
-        let review = Box::pin(opening).await.map_err(explain);
+        let review = Box::pin(Review::open(source, &route, &fetcher, &steps)).await;
+        let review = review.map_err(explain);
         if let Some(review) = review.with_context(|| format!("open {name}"))? {
-            let stream = &connected.stream;
-            return Box::pin(repair(review, &name, stream, &args, &steps, output)).await;
+            return Box::pin(repair(review, &name, &stream, &args, &steps, output)).await;
         }
     }
-    let stream = &connected.stream;
-    bail!("that database has no outbox for {stream}; check PYRAMID_OUTBOX_URL")
+    bail!("that database has never had a pusher for {stream}; check PYRAMID_OUTBOX_URL")
 }
 
 async fn repair(
@@ -74,7 +80,9 @@ async fn repair(
     steps: &Steps,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let mut differences = steps.end(Box::pin(review.compare_table()).await)?;
+    let compared = Box::pin(review.compare_table()).await;
+    steps.clear();
+    let mut differences = compared.map_err(explain)?;
     print_differences(output, database, &mut differences)?;
     let erased = differences.count(Difference::MaybeErased);
     let held = if args.include_erased { 0 } else { erased };
@@ -90,8 +98,9 @@ async fn repair(
         confirm(&format!("Publish {records} to {stream}?")).await?;
     }
 
-    let repairing = Box::pin(review.repair(&mut differences, args.include_erased));
-    let is_complete = steps.end(repairing.await)?;
+    let repaired = Box::pin(review.repair(&mut differences, args.include_erased)).await;
+    steps.clear();
+    let is_complete = repaired.map_err(explain)?;
     let text = match is_complete {
         true => format!("Published {records}. The stream agrees with the table."),
         false => format!("Published {records}."),
@@ -127,9 +136,14 @@ fn print_differences(
     let rows = [
         ("changed", changed, "the stream lacks the table's row"),
         ("deleted", deleted, "the table has no such row"),
-        ("maybe erased", erased, "the stream lacks the table's row, and may have erased it"),
+        (
+            "maybe erased",
+            erased,
+            "the stream lacks the table's row, and may have erased it",
+        ),
     ];
-    let rows = rows.map(|(name, count, meaning)| vec![name.to_owned(), meaning.to_owned(), count.to_string()]);
+    let rows = rows
+        .map(|(name, count, meaning)| vec![name.to_owned(), meaning.to_owned(), count.to_string()]);
     let mut lines = format_table(2, &["DIFFERENCE", "MEANING", "KEYS"], &rows);
     lines.extend(keys.iter().map(|it| format!("maybe erased: {it}")));
     let json = json!({

@@ -54,7 +54,10 @@ pub(crate) fn find(info: &pb::StreamInfo, now_ms: u64) -> Vec<Problem> {
 
 /// The Writer judges an outbox, and has the advice.
 fn of_outbox(outbox: &pb::OutboxStatus) -> Option<Problem> {
-    let is_working = matches!(outbox.state(), OutboxState::Sending | OutboxState::Backfilling);
+    let is_working = matches!(
+        outbox.state(),
+        OutboxState::Sending | OutboxState::Backfilling
+    );
     if is_working && outbox.message.is_empty() {
         return None;
     }

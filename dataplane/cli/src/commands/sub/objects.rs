@@ -160,7 +160,8 @@ fn to_statuses(
 fn to_stopped_outbox(stream: &Stream) -> Option<StoppedOutbox> {
     let status = stream.status.as_ref()?;
     let condition = find(&status.conditions, types::OUTBOX_SENDING);
-    let condition = condition.filter(|it| it.status != "True" || it.reason == reasons::BACKFILLING)?;
+    let condition =
+        condition.filter(|it| it.status != "True" || it.reason == reasons::BACKFILLING)?;
     let summary = status.outbox.clone().unwrap_or_default();
     let repetition = format!("Outbox: {summary}.");
     let message = condition.message.strip_prefix(&repetition);

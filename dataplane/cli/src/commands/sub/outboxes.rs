@@ -69,7 +69,9 @@ pub(super) fn problems(outboxes: &[StoppedOutbox]) -> impl Iterator<Item = Probl
         // Removing an outbox's own cursor is right only if its database is gone, so it gets no button.
         problem.commands.retain(|words| {
             words.iter().any(|it| it == PAUSE_CURSOR)
-                || words.windows(2).any(|it| it == ["outbox", "review"] || it == ["outbox", "repair"])
+                || words
+                    .windows(2)
+                    .any(|it| it == ["outbox", "review"] || it == ["outbox", "repair"])
         });
         problem
     })

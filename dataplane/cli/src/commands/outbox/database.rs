@@ -1,16 +1,14 @@
-//! What the commands have in common that connect to an outbox's database.
+//! What the commands that connect to an outbox's database have in common.
 
 use std::path::PathBuf;
 
 use anyhow::anyhow;
+use pyramid_outbox::Problem;
 use pyramid_outbox::connection::Source;
 use pyramid_outbox::review::Progress;
-use pyramid_outbox::{Problem, Route};
 use pyramid_protocol::StreamName;
-use pyramid_storage::Fetcher;
 
-use crate::backend::Backend;
-use crate::connection::{ChunkArgs, WriterTarget, get_stream};
+use crate::connection::WriterTarget;
 use crate::exit::UsageError;
 use crate::output::ProgressIndicator;
 
@@ -31,47 +29,24 @@ pub(super) struct DatabaseArgs {
     outbox_dir: Option<PathBuf>,
 }
 
-/// A stream, and the databases that may have its outbox.
-pub(super) struct Connected {
-    pub(super) target: WriterTarget,
-    pub(super) stream: StreamName,
-    pub(super) route: Route,
-    pub(super) fetcher: Fetcher,
-    /// The named database, and those of `pyramid dev`. The variables may be meant for another of
-    /// `pyramid dev`'s databases, so a command opens the others if the named one lacks the stream.
-    pub(super) sources: [Vec<Source>; 2],
-}
-
-impl Connected {
-    pub(super) async fn new(
-        backend: Backend,
-        name: &StreamName,
-        database: &DatabaseArgs,
-        chunks: &ChunkArgs,
-    ) -> anyhow::Result<Self> {
-        let (target, stream) = backend.resolve_stream(name.clone()).await?;
-        let client = target.client().await?;
-        get_stream(&client, &stream, target.access()).await?;
-        let url = database.outbox_url.clone().map(Source::Url);
-        let named = url.or_else(|| database.outbox_dir.clone().map(Source::Directory));
-        let sources = [named.into_iter().collect(), target.dev_outboxes(name)];
+impl DatabaseArgs {
+    /// Returns the databases of a stream. The variables may be meant for another of `pyramid dev`'s databases,
+    /// so a command opens the named one first, and the others only if that one lacks the stream.
+    pub(super) fn sources(
+        &self,
+        target: &WriterTarget,
+        stream: &StreamName,
+    ) -> Result<[Vec<Source>; 2], UsageError> {
+        let url = self.outbox_url.clone().map(Source::Url);
+        let named = url.or_else(|| self.outbox_dir.clone().map(Source::Directory));
+        let sources = [named.into_iter().collect(), target.dev_outboxes(stream)];
         if sources.iter().all(Vec::is_empty) {
-            let message = format!(
+            return Err(UsageError(format!(
                 "no outbox is known for {stream}; name a stream of `pyramid dev --outbox`, or set \
                  PYRAMID_OUTBOX_URL to a URL at which this machine reaches the database"
-            );
-            return Err(UsageError(message).into());
+            )));
         }
-        Ok(Self {
-            fetcher: target.fetcher(chunks.clone())?,
-            route: Route {
-                stream: stream.to_string(),
-                client,
-            },
-            target,
-            stream,
-            sources,
-        })
+        Ok(sources)
     }
 }
 
@@ -91,10 +66,8 @@ pub(super) fn explain(problem: Problem) -> anyhow::Error {
 pub(super) struct Steps(parking_lot::Mutex<Option<ProgressIndicator>>);
 
 impl Steps {
-    /// Clears the progress indicator, so that the next line can be printed.
-    pub(super) fn end<T>(&self, result: Result<T, Problem>) -> anyhow::Result<T> {
+    pub(super) fn clear(&self) {
         self.0.lock().take();
-        result.map_err(explain)
     }
 }
 
