@@ -14,7 +14,7 @@ import psycopg
 from capture import CAPTURE_LINE, from_guide, last_rows, require_capture, steps_back
 from fixtures import PORTS, is_listening
 from harness import RECIPES
-from outbox import DatabaseTest, PooledTest, headers_of
+from outbox import DatabaseTest, PooledTest
 from roles import as_role
 
 PAYMENT = """
@@ -93,13 +93,13 @@ class Guide(DevTest):
         self.assertEqual(reports.query("SELECT customer_id, amount FROM totals ORDER BY 1"), self.db.query(TOTALS))
         self.assertEqual(reports.query("SELECT key::int, customer_id, amount FROM payments ORDER BY 1"),
                          self.db.query("SELECT id, customer_id, amount FROM payment ORDER BY 1"))
-        self.until("the backfilled rows have left", lambda: not self.db.query("""SELECT 1 FROM pyramid_outbox WHERE headers @> '{"capture-op": "backfill"}'"""))
+        self.until("the backfilled rows have left", lambda: not self.db.query("SELECT 1 FROM pyramid_outbox WHERE headers IS NULL AND value <> ''"))
 
         self.db.run_script(from_guide("pyramid_uncapture("))
         result = self.wait("dev-payments")
         self.assertEqual((result["result"], result["outbox"]["error"]), ("OUTBOX_STOPPED", "REPAIR_NEEDED"), result)
-        self.assertIn("run `pyramid outbox repair payments`", result["message"])
-        self.assertIn("The stream agrees with the table", self.pyramid("outbox", "repair", "payments", "--yes"))
+        repair = self.run_command("sh", "-c", result["message"].split("`")[1] + " --yes", check=True)
+        self.assertIn("The stream agrees with the table", repair.stdout)
         self.db.query("TRUNCATE payment")
         self.assert_applied("dev-payments")
         self.assertEqual(reports.query("SELECT 1 FROM payments UNION ALL SELECT 1 FROM totals"), [])
@@ -209,7 +209,7 @@ class Repairs(PusherTest):
         self.until("the pusher needs a person", lambda: pusher.metrics().get("error") in ["REVIEW_NEEDED", "REPAIR_NEEDED"])
         if pusher.metrics()["error"] == "REVIEW_NEEDED":
             self.review()
-        self.assertEqual(pusher.wait_remedy("REPAIR_NEEDED", "repair"), "pyramid outbox repair orders")
+        self.assertIn("pyramid outbox repair orders", pusher.wait_remedy("REPAIR_NEEDED", "repair"))
         self.db.query("DELETE FROM pyramid_outbox_lost")
         self.assertEqual(self.repair(3, "--dry-run"), (2, 1, ["17"]))
         self.assertEqual(self.repair(3, "--yes"), (2, 1, ["17"]))
@@ -292,7 +292,6 @@ class Faults(PusherTest):
             self.repair(0, "--yes")
         self.assert_stream_has_table()
         self.assertEqual((self.repair(0, "--dry-run"), self.lost_marks()), ((0, 0, []), []))
-        self.assertIn("repair", {headers_of(it).get("capture-op") for it in self.records("orders")})
         pusher.wait_idle()
 
 
@@ -314,7 +313,7 @@ class Large(PusherTest):
         wal_bytes = self.db.value("SELECT pg_current_wal_lsn() - %s::pg_lsn", [start]) / rows
         print(f"{rows / seconds:.0f} rows per second, {wal_bytes:.0f} bytes of WAL per row")
         self.assertEqual(self.end(), rows)
-        self.assertLess(wal_bytes, 600)
+        self.assertLess(wal_bytes, 450)
         counts = "SELECT n_tup_ins, n_tup_upd, n_tup_del FROM pg_stat_user_tables WHERE relname = 'pyramid_outbox'"
         self.until("the statistics are complete", lambda: self.db.query(counts) == [(rows, 0, rows)])
         self.assertLess(self.db.value("SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relname = 'payment'"), 1.1 * rows)

@@ -18,7 +18,7 @@ KEYS = 24
 ACTIONS_PER_SEED = 90
 READ = "SELECT * INTO page FROM @@.pyramid_outbox_capture_read(stream_name, member, chain.backfill_key, wanted);"
 # A step reads only a few rows, and passes the gates.
-INSTRUMENTS = [("524288;\nheader_bytes", "600;\nheader_bytes"), (READ, f"PERFORM public.gate(1); {READ} PERFORM public.gate(2);")]
+INSTRUMENTS = [("524288;\nbound", "500;\nbound"), (READ, f"PERFORM public.gate(1); {READ} PERFORM public.gate(2);")]
 HELPERS = """
     CREATE FUNCTION gate(number integer) RETURNS void SET lock_timeout = 0 LANGUAGE sql
         AS 'SELECT pg_advisory_lock_shared(number); SELECT pg_advisory_unlock_shared(number); SELECT pg_sleep(0)';

@@ -183,7 +183,8 @@ class Definitions(CaptureSql):
 
         self.session.execute("BEGIN; CREATE TABLE p2 PARTITION OF item FOR VALUES FROM (20) TO (30); INSERT INTO p2 VALUES (21, 1); COMMIT")
         for change, problem in [("TRUNCATE p2", "may have been truncated"), ("DROP TABLE p0", "dropped or detached"),
-                                ("ALTER TABLE item DETACH PARTITION p0; TRUNCATE p0", "dropped or detached")]:
+                                ("ALTER TABLE item DETACH PARTITION p0; TRUNCATE p0", "dropped or detached"),
+                                ("ALTER TABLE item DETACH PARTITION p0; ALTER TABLE item ATTACH PARTITION p0 DEFAULT", "dropped or detached")]:
             with self.session.transaction(force_rollback=True):
                 self.session.execute(change)
                 self.assertRegex(self.session.execute("SELECT state || problem FROM pyramid_captures()").fetchone()[0], f"needs repair.*{problem}")
@@ -203,7 +204,7 @@ class Definitions(CaptureSql):
         self.session.execute("INSERT INTO item VALUES (2, 2)")
         self.assertEqual(numbers(ModelPusher(self.other, "item")), {"2": 2})
 
-        self.session.execute("ALTER SCHEMA public RENAME TO shop")
+        as_role(self.db, "postgres").query("ALTER SCHEMA public RENAME TO shop")
         self.assert_fails("schema public was renamed", "DELETE FROM shop.item")
         self.db.run_script(f"SET search_path = shop; {run('pyramid', 'sql', 'postgresql')}")
         self.session.execute("SET search_path = shop; DELETE FROM item")

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
-use crate::backfill::Capture;
+use crate::backfill::{Capture, CaptureState};
 use crate::database::{Database, Poll, PolledStream};
 use crate::duty::{Role, TableState};
 use crate::problem::{Problem, ProblemLog};
@@ -74,7 +74,7 @@ pub(crate) struct StreamPoll {
     pub(crate) at: Instant,
     /// A problem that does not stop this database from sending.
     pub(crate) warning: Option<Problem>,
-    pub(crate) capture: Option<Capture>,
+    pub(crate) capture: Option<CaptureState>,
 }
 
 /// What a sender is doing, as far as the poller needs to know.
@@ -207,7 +207,7 @@ impl Stream {
             },
             at,
             warning: (polled.warning.clone()).or_else(|| self.capture.as_ref()?.problem.clone()),
-            capture: self.capture.clone(),
+            capture: self.capture.as_ref().map(|it| it.state),
         }));
     }
 }

@@ -45,9 +45,21 @@ BEGIN
     RETURN concat(selection, '$1 IS NULL', ending, ' UNION ALL ', selection, array_to_string(ranges, ending || ' UNION ALL ' || selection), ending, ' LIMIT 1000');
 END $$;
 
--- Reads as many rows as fit into a batch: those after `after_key`, or those with the `wanted` keys. A wanted key without
--- a row gets an empty value. `misfit` is set if no record can hold the first row. All statements of a stable function
--- have one snapshot, so `waiting` has exactly the unsent changes that the rows include, or the first 1,000 of them.
+-- Returns the value for a key with a query for a lookup, or an empty value if the table has no such row.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_look_up(query text, key bytea) RETURNS bytea STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    content bytea;
+BEGIN
+    EXECUTE query INTO key, content USING convert_from(key, 'UTF8');
+    RETURN coalesce(content, '');
+-- The key is from a time when the primary key had other columns or types.
+EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
+    RETURN '';
+END $$;
+
+-- Reads as many rows as fit into a batch: those after `after_key`, or those with the `wanted` keys. `misfit` is set if
+-- no record can hold the first row. All statements of a stable function have one snapshot, so `waiting` has exactly
+-- the unsent changes that the rows include, or the first 1,000 of them.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_read(
     stream_name text, member regclass, after_key bytea, wanted bytea[],
     OUT waiting uuid[], OUT keys bytea[], OUT contents bytea[], OUT bytes bigint, OUT is_last boolean, OUT misfit text
@@ -55,11 +67,8 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_read(
 DECLARE
     rows_max CONSTANT integer := 1000;
     bytes_max CONSTANT integer := 524288;
-    -- What pyramid_outbox_rows counts for the header.
-    header_bytes CONSTANT integer := 30;
     bound CONSTANT bigint := coalesce((SELECT id_bound FROM @schema@.pyramid_outbox_last_batch(stream_name)), 0);
     query CONSTANT text := @schema@.pyramid_outbox_capture_query(stream_name, member, wanted IS NOT NULL);
-    page refcursor;
     key bytea;
     content bytea;
 BEGIN
@@ -67,35 +76,22 @@ BEGIN
     keys := '{}';
     contents := '{}';
     bytes := 0;
-    IF wanted IS NULL THEN
-        OPEN page NO SCROLL FOR EXECUTE query USING convert_from(after_key, 'UTF8');
-    END IF;
-    FOR place IN 1..rows_max LOOP
-        IF wanted IS NULL THEN
-            FETCH page INTO key, content;
-        ELSIF place <= cardinality(wanted) THEN
-            BEGIN
-                EXECUTE query INTO key, content USING convert_from(wanted[place], 'UTF8');
-            -- The key is from a time when the primary key had other columns or types.
-            EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
-                content := NULL;
-            END;
-            key := wanted[place];
-            content := coalesce(content, '');
-        ELSE
-            key := NULL;
-        END IF;
-        is_last := key IS NULL;
-        EXIT WHEN is_last;
+    is_last := true;
+    -- Unlike one aggregate, the loop stops reading when the batch is full, however large the rows are.
+    FOR key, content IN EXECUTE CASE WHEN wanted IS NULL THEN query
+        ELSE 'SELECT key, @schema@.pyramid_outbox_capture_look_up($2, key) FROM unnest($3) AS key' END
+        USING convert_from(after_key, 'UTF8'), query, wanted[1 : rows_max]
+    LOOP
         misfit := @schema@.pyramid_outbox_capture_misfit(key, content);
-        EXIT WHEN misfit IS NOT NULL OR place > 1 AND bytes + length(key) + length(content) + header_bytes > bytes_max;
-        bytes := bytes + length(key) + length(content) + header_bytes;
+        IF misfit IS NOT NULL OR bytes > 0 AND bytes + length(key) + length(content) > bytes_max THEN
+            is_last := false;
+            EXIT;
+        END IF;
+        bytes := bytes + length(key) + length(content);
         keys := array_append(keys, key);
         contents := array_append(contents, content);
     END LOOP;
-    IF wanted IS NULL THEN
-        CLOSE page;
-    END IF;
+    is_last := is_last AND cardinality(keys) < rows_max;
     IF cardinality(keys) > 0 THEN
         misfit := NULL;
     END IF;
@@ -176,7 +172,7 @@ BEGIN
     END IF;
     chain := @schema@.pyramid_outbox_lock(stream_name);
     SELECT * INTO capture FROM @schema@.pyramid_outbox_capture_state(stream_name);
-    -- The error must stay even if its sign goes away, as when a partition is attached again.
+    -- The error must stay even if its sign goes away, as when a trigger is enabled again.
     PERFORM @schema@.pyramid_outbox_capture_diverge(stream_name) WHERE capture.state IN ('broken', 'needs repair') AND chain.diverged_at IS NULL;
     IF (capture.state <> 'broken') IS NOT TRUE THEN
         RETURN;
@@ -188,8 +184,8 @@ BEGIN
         IF capture.state = 'needs repair' THEN
             RETURN;
         END IF;
-        IF (chain.capture_tables @> capture.leaves AND chain.capture_labels = capture.labels) IS NOT TRUE THEN
-            UPDATE @schema@.pyramid_outbox_streams SET capture_labels = capture.labels,
+        IF (chain.capture_tables @> capture.leaves AND (chain.capture_labels, chain.capture_triggers) = (capture.labels, capture.triggers)) IS NOT TRUE THEN
+            UPDATE @schema@.pyramid_outbox_streams SET capture_labels = capture.labels, capture_triggers = capture.triggers,
                 capture_tables = capture_tables || ARRAY(SELECT unnest(capture.leaves) EXCEPT SELECT unnest(capture_tables) ORDER BY 1)
             WHERE stream = stream_name RETURNING * INTO chain;
         END IF;
@@ -220,16 +216,13 @@ BEGIN
     PERFORM @schema@.pyramid_outbox_add_batch(stream_name, @schema@.pyramid_outbox_take(stream_name, page.waiting), false, chain.server_since);
 
     -- The rows go straight into their batch, without the queue. Their marks differ only in the last digits, so they
-    -- fill the same pages of the index.
+    -- fill the same pages of the index. They have no header, which would make sending them much dearer.
     row_count := cardinality(page.keys);
     bytes := page.bytes;
     first_mark := lpad(to_hex((date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16, 18);
     marks := ARRAY(SELECT (first_mark || right(to_hex(4096 + place), 3))::uuid FROM generate_series(1, row_count) AS place);
-    INSERT INTO @schema@.pyramid_outbox (stream, key, value, headers, mark, created_at, is_tracked, id)
-    SELECT stream_name, key, content,
-        CASE WHEN content = '' THEN NULL WHEN is_backfill THEN '{"capture-op": "backfill"}'::jsonb ELSE '{"capture-op": "repair"}' END,
-        mark, now(), true, 0
-    FROM unnest(page.keys, page.contents, marks) AS listed (key, content, mark);
+    INSERT INTO @schema@.pyramid_outbox (stream, key, value, mark, created_at, is_tracked, id)
+    SELECT stream_name, unnest(page.keys), unnest(page.contents), unnest(marks), now(), true, 0;
     -- A backfill cannot repeat a deletion event, so a batch with one is kept like any other.
     PERFORM @schema@.pyramid_outbox_add_batch(stream_name, marks, ''::bytea <> ALL (page.contents), chain.server_since);
 

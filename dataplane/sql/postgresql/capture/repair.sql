@@ -4,7 +4,7 @@
 -- Returns the state of a capture, and a text that changes with each event that can make the stream differ from the table.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_version(stream_name text, OUT state text, OUT problem text, OUT estimated_rows bigint, OUT version text)
 STABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
-    SELECT state, problem, estimated_rows, @schema@.pyramid_outbox_capture_hash(concat_ws(' ', leaves::oid[], labels, @schema@.pyramid_outbox_capture_function(stream_name, '_value'), (
+    SELECT state, problem, estimated_rows, @schema@.pyramid_outbox_capture_hash(concat_ws(' ', triggers, labels, (
         SELECT date_part('epoch', diverged_at) FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name
     ))) FROM @schema@.pyramid_outbox_capture_state(stream_name)
 $$;
@@ -34,8 +34,8 @@ SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.pyramid_outbox_check(), @schema@.pyramid_outbox_lock(stream_name);
     UPDATE @schema@.pyramid_outbox_streams
-    SET diverged_at = NULL, capture_tables = capture.leaves, capture_labels = capture.labels, backfilled_tables = cardinality(capture.leaves),
-        backfill_key = NULL, backfill_problem = NULL
+    SET diverged_at = NULL, capture_tables = capture.leaves, capture_labels = capture.labels, capture_triggers = capture.triggers,
+        backfilled_tables = cardinality(capture.leaves), backfill_key = NULL, backfill_problem = NULL
     FROM @schema@.pyramid_outbox_capture_state(stream_name) AS capture
     WHERE stream = stream_name AND capture.state <> 'broken' AND (@schema@.pyramid_outbox_capture_version(stream_name)).version = compared_version;
     is_settled := FOUND;

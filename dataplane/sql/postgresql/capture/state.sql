@@ -125,7 +125,7 @@ END $$;
 -- but lack the one for TRUNCATE. `labels` are the values of the captured enums, which can be renamed without a trigger.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_state(
     stream_name text, OUT source regclass, OUT state text, OUT problem text, OUT backfilled_rows bigint, OUT estimated_rows bigint,
-    OUT leaves regclass[], OUT unguarded regclass[], OUT labels text[]
+    OUT leaves regclass[], OUT unguarded regclass[], OUT labels text[], OUT triggers oid[]
 ) STABLE LANGUAGE plpgsql AS $$
 DECLARE
     row_trigger CONSTANT name := @schema@.pyramid_outbox_capture_name(stream_name);
@@ -171,8 +171,11 @@ BEGIN
 
     types := @schema@.pyramid_outbox_capture_types(source, @schema@.pyramid_outbox_capture_fields(stream_name, '_value'));
     labels := ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = ANY (types) ORDER BY enumlabel);
+    triggers := ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (members) AND tgname = row_trigger ORDER BY tgrelid <> source, oid);
     problem := CASE
-        WHEN NOT chain.capture_tables <@ leaves THEN 'a partition was dropped or detached'
+        -- A partition that is attached again gets a new trigger.
+        WHEN NOT chain.capture_tables <@ leaves OR chain.capture_triggers[1] = triggers[1] AND NOT chain.capture_triggers <@ triggers
+            THEN 'a partition was dropped or detached'
         WHEN NOT chain.capture_labels <@ labels THEN 'a value of an enum was renamed'
         -- A table keeps its first file until it is truncated or rewritten.
         WHEN EXISTS (SELECT FROM pg_class WHERE oid = ANY (unguarded) AND relfilenode NOT IN (0, oid)) THEN 'a new partition may have been truncated'
@@ -180,7 +183,7 @@ BEGIN
     END;
     IF problem IS NOT NULL THEN
         state := 'needs repair';
-    ELSIF chain.backfilled_tables = cardinality(leaves) AND chain.capture_labels = labels AND unguarded IS NULL THEN
+    ELSIF chain.backfilled_tables = cardinality(leaves) AND (chain.capture_labels, chain.capture_triggers) = (labels, triggers) AND unguarded IS NULL THEN
         state := 'live';
     ELSIF (SELECT backfill_share = 0 FROM @schema@.pyramid_outbox_settings WHERE is_only_row) THEN
         state := 'paused';
@@ -218,6 +221,7 @@ BEGIN
         ON CONFLICT (stream) DO UPDATE SET diverged_at = excluded.diverged_at;
     ELSE
         PERFORM @schema@.pyramid_outbox_capture_rewind(stream_name);
-        UPDATE @schema@.pyramid_outbox_streams SET capture_tables = NULL, capture_labels = NULL WHERE stream = stream_name AND capture_tables IS NOT NULL;
+        UPDATE @schema@.pyramid_outbox_streams SET capture_tables = NULL, capture_labels = NULL, capture_triggers = NULL
+        WHERE stream = stream_name AND capture_tables IS NOT NULL;
     END IF;
 END $$;

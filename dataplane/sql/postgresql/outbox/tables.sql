@@ -113,6 +113,8 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_streams', $table$(
     -- The tables that hold the rows of the stream's capture, in the order of their backfill, and the values of its enums.
     capture_tables regclass[],
     capture_labels text[],
+    -- The ids of its row triggers, with that of the captured table first. A dump changes all of them.
+    capture_triggers oid[],
     -- The backfill has finished this many tables, and has published the next one up to backfill_key.
     backfilled_tables integer NOT NULL DEFAULT 0,
     backfill_key bytea,

@@ -21,7 +21,7 @@ BEGIN
             ALTER TABLE IF EXISTS @schema@.pyramid_outbox_settings
                 ADD IF NOT EXISTS backfill_share real NOT NULL DEFAULT 0.5 CHECK (backfill_share = 0 OR backfill_share BETWEEN 0.01::real AND 1);
             ALTER TABLE IF EXISTS @schema@.pyramid_outbox_streams ADD IF NOT EXISTS capture_tables regclass[], ADD IF NOT EXISTS capture_labels text[],
-                ADD IF NOT EXISTS backfilled_tables integer NOT NULL DEFAULT 0, ADD IF NOT EXISTS backfill_key bytea,
+                ADD IF NOT EXISTS capture_triggers oid[], ADD IF NOT EXISTS backfilled_tables integer NOT NULL DEFAULT 0, ADD IF NOT EXISTS backfill_key bytea,
                 ADD IF NOT EXISTS backfilled_rows bigint NOT NULL DEFAULT 0, ADD IF NOT EXISTS backfill_problem text, ADD IF NOT EXISTS diverged_at timestamptz;
             ALTER TABLE IF EXISTS @schema@.pyramid_outbox_batches ADD IF NOT EXISTS is_backfill boolean NOT NULL DEFAULT false;
             DROP TRIGGER IF EXISTS pyramid_outbox_order ON @schema@.pyramid_outbox_queue;

@@ -19,7 +19,7 @@ impl Sender<'_> {
         polled: &StreamPoll,
         cursor: &str,
     ) -> Result<bool, Problem> {
-        let state = polled.capture.as_ref().map(|it| it.state);
+        let state = polled.capture;
         if state.is_none_or(|it| it == CaptureState::Live) {
             self.backfill_failure = None;
         }
