@@ -189,7 +189,7 @@ impl<'a> Eraser<'a> {
                 let now = (polled.state.claimed_at.clone(), Instant::now());
                 let (_, since) = stall.get_or_insert(now);
                 if polled.state.role == Role::Sender || since.elapsed() >= TAKEOVER_DELAY {
-                    return polled;
+                    return *polled;
                 }
             } else if duty == Duty::Check {
                 self.link.set_failure(None);

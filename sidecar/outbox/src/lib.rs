@@ -15,9 +15,11 @@
 //! whether the handler has published the row before, and then withholds it for a [`review`].
 //!
 //! `eraser` applies the erasures of a stream to its rows.
+//! Triggers publish the changes of a captured table, and `backfill` paces the publishing of its old rows.
 
 #![warn(missing_docs)]
 
+mod backfill;
 mod batch;
 mod budget;
 mod cause;

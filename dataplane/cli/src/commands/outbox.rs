@@ -2,6 +2,7 @@
 
 mod check_export;
 mod database;
+mod repair;
 mod report;
 
 use std::io::{self, IsTerminal as _};
@@ -37,6 +38,8 @@ enum Command {
     Review(ReviewArgs),
     /// Print the exported records of an outbox that neither its database nor the stream has.
     CheckExport(check_export::Args),
+    /// Compare a captured table with its stream, and publish the differences.
+    Repair(repair::Args),
 }
 
 #[derive(Debug, clap::Args)]
@@ -158,6 +161,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         Command::CheckExport(args) => {
             return Box::pin(check_export::run(args, backend, output)).await;
         }
+        Command::Repair(args) => return Box::pin(repair::run(args, backend, output)).await,
     };
     let choices = review_args.choices()?;
     let is_on_cluster = matches!(backend, Backend::Cluster(_));

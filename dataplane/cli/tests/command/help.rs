@@ -29,7 +29,7 @@ const MANIFEST: &str = include_str!("../../../../docs/examples/kubernetes/subscr
 
 /// The examples whose arguments are valid, but that need a cluster, other machines, another version or
 /// an older Writer, and a part of their errors. The tests of the guides run most of them.
-const EXPECTED_ERRORS: [(&str, &str); 22] = [
+const EXPECTED_ERRORS: [(&str, &str); 23] = [
     ("verify --after-recovery", "shows no finished recovery"),
     ("discard 1830571946205", "no object of epoch"),
     ("--unchanged-since 4711", "recreated"),
@@ -42,6 +42,7 @@ const EXPECTED_ERRORS: [(&str, &str); 22] = [
     ("test-app", "cannot be reached"),
     ("outbox review", "no outbox is known for invoices"),
     ("outbox check-export", "no outbox is known for invoices"),
+    ("outbox repair", "no outbox is known for payments"),
     ("sub status billing -n", "no kubeconfig found: "),
     ("sub wait billing -n", "no kubeconfig found: "),
     ("sub wait dev-orders", "has not applied everything within"),
@@ -167,6 +168,9 @@ impl ExampleSandbox {
             }
             "outbox review" | "outbox check-export" => {
                 self.shell("pyramid stream create invoices").ok();
+            }
+            "outbox repair" => {
+                self.shell("pyramid stream create payments").ok();
             }
             "sub skip" => {
                 self.shell("seq 50 | pyramid stream append orders --key a")

@@ -125,13 +125,14 @@ BEGIN
 END $$;
 
 -- Returns the place of a record's mark, or NULL if the chain lacks it. `batch_number` is from the record, and is
--- right unless a review has regrouped the batches.
+-- right unless a review has regrouped the batches. The archived batch of a backfill has no marks left, so any place
+-- in that batch separates the same rows.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_locate(stream_name text, batch_number bigint, wanted uuid, OUT place bigint)
 STABLE LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.pyramid_outbox_check();
-    SELECT number * 1024 + array_position(marks, wanted) INTO place FROM @schema@.pyramid_outbox_batches
-    WHERE stream = stream_name AND number = batch_number;
+    SELECT number * 1024 + CASE WHEN is_backfill AND marks = '{}' THEN 1 ELSE array_position(marks, wanted) END
+    INTO place FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number = batch_number;
     IF place IS NULL THEN
         SELECT number * 1024 + array_position(marks, wanted) INTO place FROM @schema@.pyramid_outbox_batches
         WHERE stream = stream_name AND wanted = ANY (marks) ORDER BY number DESC LIMIT 1;
