@@ -229,6 +229,28 @@ class Repairs(PusherTest):
         self.assert_stream_has_table()
 
 
+class Erasures(PusherTest):
+    def test_erasure_finds_a_row_between_archived_backfills(self):
+        def kept_values():
+            return [json.loads(value or "null") for (value,) in self.db.query("SELECT convert_from(value, 'UTF8') FROM pyramid_outbox WHERE key = '7'")]
+
+        self.capture(20)
+        self.start_pusher()
+        self.wait_live()
+        self.db.query("UPDATE payment SET amount = 4711 WHERE id = 7")
+        self.wait_sent()
+        self.db.query("SELECT pyramid_backfill('orders')")
+        self.wait_live()
+        self.db.query("DELETE FROM payment WHERE id = 7")
+        self.wait_sent()
+        self.archive_batches()
+        self.assertEqual(len(kept_values()), 2)
+
+        self.pyramid("stream", "erase", "orders", "--key=7", "--reason=test", "--yes")
+        self.until("only the deletion event is left", lambda: kept_values() == [None])
+        self.assert_stream_has_table()
+
+
 class Faults(PusherTest):
     is_pooled = True
 
