@@ -327,6 +327,15 @@ async fn count_with_parking_streams(
         let added = Box::pin(adding).await;
         match added {
             Ok(target) => {
+                let unrelated = format!(
+                    "the parking stream {name} keeps records with the keys whose originals are in \
+                     another stream, or in an earlier one of that name; to erase those too, name it"
+                );
+                match (target.has_keys(), is_shared) {
+                    (true, _) => {}
+                    (false, true) => print_notice(&format!("warning: {unrelated}")),
+                    (false, false) => omitted.push(unrelated),
+                }
                 originals.push(target.original());
                 targets.push(target);
             }

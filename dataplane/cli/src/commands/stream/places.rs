@@ -48,7 +48,8 @@ pub(super) fn describe(stream: &StreamName, place: &pb::ErasurePlace) -> String 
         ),
         PlaceState::ReviewNeeded => format!(
             "is pending: it withholds rows that may be copies; repeat the erasure to delete those \
-             with its keys, or decide with {}",
+             with its keys, or decide with {}; pyramid_outbox_withheld() also lists rows under a \
+             similar name",
             command("outbox review")
         ),
         PlaceState::OldPusher => "is pending: its pusher cannot erase; upgrade it".to_owned(),
@@ -63,8 +64,7 @@ pub(super) fn describe(stream: &StreamName, place: &pb::ErasurePlace) -> String 
             format!("is pending: it has no pusher, and erases before it sends again{gone}")
         }
         PlaceState::NotRequested => {
-            "is not erased; repeat the erasure with the same reason, as one of its erasers"
-                .to_owned()
+            "is not erased by this request; repeat the erasure as one of its erasers".to_owned()
         }
         PlaceState::Unspecified => "is pending; upgrade this program to see why".to_owned(),
     };

@@ -19,7 +19,7 @@ use crate::subscriptions::parking;
 /// The number of places in a receipt.
 const PLACES_MAX: usize = 32;
 
-/// One run of `pyramid stream erase` can erase from a parking stream this long before its source.
+/// One run of `pyramid stream erase` can erase from a parking stream this long before or after its source.
 const COMMAND_TIME_MAX_MS: u64 = 180_000;
 
 /// Returns whether a stream has an outbox, or is a parking stream.
@@ -71,7 +71,8 @@ impl Places {
     }
 }
 
-/// The erasures of a parking stream. One belongs to an erasure of its source if it has the same reason.
+/// The erasures of a parking stream. One belongs to an erasure of its source if it has the same reason, and
+/// about the same time.
 struct ParkingReceipts {
     stream: Arc<Stream>,
     /// For each reason, the times of the requests and of their completions, oldest first.
@@ -106,21 +107,14 @@ impl ParkingReceipts {
     fn of(&self, source: &ErasureReceipt) -> Option<pb::ErasurePlace> {
         let time_ms = source.requested_time_ms;
         let times = self.by_reason.get(&source.reason).map_or(&[][..], |it| it);
-        let later = times.iter().find(|it| it.0 >= time_ms);
-        let earlier = times
-            .last()
-            .filter(|it| it.0 + COMMAND_TIME_MAX_MS >= time_ms);
-        let completed_time_ms = later.or(earlier).map(|it| it.1);
-        let state = match completed_time_ms {
-            Some(Some(_)) => PlaceState::Complete,
-            Some(None) => PlaceState::Erasing,
-            None if self.may_lack(source) => PlaceState::NotRequested,
-            None => return None,
-        };
+        let (state, completed_time_ms) = completion_near(times, time_ms);
+        if state == PlaceState::NotRequested && !self.may_lack(source) {
+            return None;
+        }
         Some(pb::ErasurePlace {
             place: Some(Place::ParkingStream(self.stream.name.to_string())),
             state: state.into(),
-            completed_time_ms: completed_time_ms.flatten(),
+            completed_time_ms,
         })
     }
 
@@ -132,5 +126,38 @@ impl ParkingReceipts {
         !is_newer
             && time_ms >= self.kept_since_ms
             && self.oldest_record_ms.is_some_and(|it| it <= last_copy_ms)
+    }
+}
+
+/// Returns the state of the requests near this time, and when the last one was complete.
+fn completion_near(times: &[(u64, Option<u64>)], time_ms: u64) -> (PlaceState, Option<u64>) {
+    let near = times
+        .iter()
+        .filter(|it| it.0.abs_diff(time_ms) <= COMMAND_TIME_MAX_MS);
+    match near
+        .map(|it| it.1)
+        .reduce(|one, other| Some(one?.max(other?)))
+    {
+        None => (PlaceState::NotRequested, None),
+        Some(None) => (PlaceState::Erasing, None),
+        Some(completed_time_ms) => (PlaceState::Complete, completed_time_ms),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_requests_of_the_same_time_count_and_all_must_complete() {
+        let times = [(1_000, Some(7)), (2_000, Some(9)), (182_000, None)];
+        for (time_ms, expected) in [
+            (1_999, (PlaceState::Complete, Some(9))),
+            (2_000, (PlaceState::Erasing, None)),
+            (362_000, (PlaceState::Erasing, None)),
+            (362_001, (PlaceState::NotRequested, None)),
+        ] {
+            assert_eq!(completion_near(&times, time_ms), expected, "{time_ms}");
+        }
     }
 }

@@ -200,7 +200,7 @@ impl Target {
     }
 
     /// Returns whether the keys select records here. Otherwise, their copies are selected by offset.
-    fn has_keys(&self) -> bool {
+    pub(super) fn has_keys(&self) -> bool {
         self.found.as_ref().is_none_or(|it| !it.has_unrelated_match)
     }
 
