@@ -230,6 +230,17 @@ class Repairs(PusherTest):
 
 
 class Erasures(PusherTest):
+    def test_new_database_backfills_no_erased_person(self):
+        self.pyramid("stream", "append", "orders", "--key=7", "secret")
+        self.pyramid("stream", "erase", "orders", "--key=7", "--reason=test", "--yes")
+        self.capture(8)
+        self.start_pusher().wait_error("REPAIR_NEEDED")
+        self.assertIn("7", self.repair(3, "--yes")[2])
+        self.assertEqual(self.pairs(), [])
+        self.db.query("DELETE FROM payment WHERE id = 7")
+        self.repair(0, "--yes", "--include-erased")
+        self.assert_stream_has_table()
+
     def test_erasure_finds_a_row_between_archived_backfills(self):
         def kept_values():
             return [json.loads(value or "null") for (value,) in self.db.query("SELECT convert_from(value, 'UTF8') FROM pyramid_outbox WHERE key = '7'")]

@@ -124,6 +124,8 @@ BEGIN
     END IF;
     IF (last_number - @schema@.pyramid_outbox_number(stream_name, cursor_value) <= unsent_max) IS NOT TRUE
         OR (SELECT is_new_copy FROM @schema@.pyramid_outbox_settings WHERE is_only_row) OR @schema@.pyramid_outbox_is_stopped(stream_name)
+        -- The check of an erasure takes all rows in unsent batches for older than that erasure.
+        OR EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name AND erasures -> 'check' IS NOT NULL)
     THEN
         RETURN false;
     END IF;
@@ -182,6 +184,10 @@ BEGIN
     IF is_backfill THEN
         -- A restore may have brought erased persons back, so only a repair may continue after one.
         IF capture.state = 'needs repair' THEN
+            RETURN;
+        -- A backup from before the capture, or a detached copy, lists no lost commits.
+        ELSIF chain.capture_tables IS NULL AND split_part(chain.erasures ->> 'checked', ':', 1) <> '0' THEN
+            UPDATE @schema@.pyramid_outbox_streams SET diverged_at = clock_timestamp() WHERE stream = stream_name;
             RETURN;
         END IF;
         IF (chain.capture_tables @> capture.leaves AND (chain.capture_labels, chain.capture_triggers) = (capture.labels, capture.triggers)) IS NOT TRUE THEN

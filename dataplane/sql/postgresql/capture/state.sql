@@ -179,7 +179,7 @@ BEGIN
         WHEN NOT chain.capture_labels <@ labels THEN 'a value of an enum was renamed'
         -- A table keeps its first file until it is truncated or rewritten.
         WHEN EXISTS (SELECT FROM pg_class WHERE oid = ANY (unguarded) AND relfilenode NOT IN (0, oid)) THEN 'a new partition may have been truncated'
-        WHEN chain.diverged_at IS NOT NULL THEN 'the database has lost commits, or some changes were not captured'
+        WHEN chain.diverged_at IS NOT NULL THEN 'the database has lost commits, may have erased persons, or has changes that were not captured'
     END;
     IF problem IS NOT NULL THEN
         state := 'needs repair';

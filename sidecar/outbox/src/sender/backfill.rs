@@ -34,6 +34,11 @@ impl Sender<'_> {
             return Ok(false);
         };
         let history = self.target.history();
+        // A step must know whether the stream has erasures.
+        let newest = self.target.sighting().map_or("", |it| it.newest.as_str());
+        if (polled.state.erasures).needs_check(newest, &history.target, history.epoch) {
+            return Ok(false);
+        }
         let chain = Chain {
             stream: self.stream.as_str(),
             database_id: &polled.database_id,
