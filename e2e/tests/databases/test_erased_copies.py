@@ -232,15 +232,42 @@ class Rows(Receipts, PooledTest):
         self.assert_stream("")
         self.assertEqual((self.rows(), self.withheld()), (["", "new"], [("orders", "erased", "new")]))
 
+    def restore_around(self, *selectors):
+        """Restores a backup in which an erased row and another person's row wait. Returns the environment of a review."""
+        self.stop(self.start_and_send("first"))
+        self.publish("secret", key=PERSON)
+        self.publish("tea")
+        backup = self.db.dump()
+        self.db.query("DELETE FROM pyramid_outbox WHERE value = 'tea'")
+        pusher = self.start_pusher()
+        self.wait_sent()
+        self.erase("orders", *selectors)
+        self.stop(pusher)
+        self.db.run_script(backup)
+        self.start_pusher().wait_error("REVIEW_NEEDED")
+        self.review()
+        return os.environ | {"PYRAMID_OUTBOX_URL": f"{self.db.url}?sslmode=disable"}
+
+    def test_doubtful_row_of_another_key_keeps_no_erasure_pending(self):
+        self.restore_around(f"--key={PERSON}")
+        self.until("the check has ended", lambda: ("orders", "doubtful", "secret") not in self.withheld())
+        self.erase("orders", f"--key={PERSON}")
+        self.assertEqual(self.withheld(), [("orders", "doubtful", "tea")])
+
+    def test_row_that_is_erased_by_offset_is_not_released_as_unknown(self):
+        environment = self.restore_around("--offset=1")
+        result = self.run_command("pyramid", "outbox", "review", "orders", "--yes", "--release=unknown,new", "--out-of-order", env=environment)
+        self.assertEqual((result.returncode, [value for *_, value in self.withheld()]), (3, ["secret", "tea"]))
+
     def test_rows_of_other_streams_are_not_deleted(self):
         self.pyramid("stream", "create", "borders")
         self.start_and_send("tea")
-        for stream in ["Order", "borders", "purchases"]:
+        for stream in ["Order", "borders", "orders2", "purchases"]:
             self.publish(stream, stream=stream, key=PERSON)
         self.assertIn("it withholds rows", self.erase("orders", f"--key={PERSON}", code=4).stderr)
-        self.assertEqual((self.rows(), self.withheld()), (["borders", "purchases"], [("purchases", "erased", "purchases")]))
+        self.assertEqual((self.rows(), self.withheld()), (["borders", "orders2", "purchases"], [("orders2", "erased", "orders2")]))
         # The statement of the released guide also takes a withheld row.
-        self.db.run_script(COPIED_DELETE.read_text().replace("orders", "purchases"))
+        self.db.run_script(COPIED_DELETE.read_text().replace("orders", "orders2"))
         self.until("the outbox is complete", lambda: self.places() == {"outbox": "complete"})
 
     def test_large_backlog_and_long_history_are_erased_in_pages(self):

@@ -19,7 +19,7 @@ use futures::future::join;
 use pyramid_protocol::outbox::ERASURE_WITNESS_TIME;
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::visit::Visit;
 use crate::duty::Role;
@@ -34,6 +34,8 @@ use crate::stream::History;
 const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
 /// The delay after an attempt that has failed, or has found nothing that it could do.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often the eraser looks whether a person has settled the doubtful rows.
+const DOUBT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Duty {
@@ -146,6 +148,7 @@ impl<'a> Eraser<'a> {
         let mut errors = ProblemLog::default();
         loop {
             let polled = self.wait_until_due(duty).await;
+            let ledger = &polled.state.erasures;
             let result = match duty {
                 Duty::Check => self.check(&polled.database_id).boxed().await,
                 Duty::Sweep => self.sweep(&polled.database_id).boxed().await,
@@ -155,6 +158,12 @@ impl<'a> Eraser<'a> {
             }
             match result {
                 Ok(true) => continue,
+                Ok(false) if duty == Duty::Sweep && ledger.swept == ledger.checked => {
+                    let has_changed = |it: &LastPoll| !matches!(it, LastPoll::Polled(it) if it.state.erasures == *ledger);
+                    let mut table = self.poller.table.clone();
+                    drop(timeout(DOUBT_INTERVAL, table.wait_for(has_changed)).await);
+                    continue;
+                }
                 Err(problem) if !problem.is_transient() && errors.admit(problem.reason) => {
                     tracing::warn!(
                         stream = self.stream,

@@ -43,11 +43,11 @@ use crate::problem::Problem;
 use crate::records::RecordReader;
 use crate::sender::POSITION_TTL;
 use crate::shared::Route;
-use crate::stream::{History, erased_keys, get_stream};
+use crate::stream::{History, erased_keys, get_stream, has_erased_offsets};
 use crate::watermark::{Watermarks, several_cursor_name};
 pub use crate::withheld::Finding;
 use crate::withheld::Note;
-use crate::{cursors, round};
+use crate::{cause, cursors, round};
 
 /// The number of records at the end of the stream among which a comparison first looks for its start.
 const FIRST_WINDOW: u64 = 4096;
@@ -327,6 +327,7 @@ impl<'a> Review<'a> {
         stream.progress.start("reading the withheld rows", None);
         let page = stream.route.client.list_cursor_pages(&stream.route.stream);
         let has_erasures = number_of(&page.await?.newest_erasure) > 0;
+        let has_ranges = has_erasures && has_erased_offsets(stream.route, NO_ERASURE).await?;
         let mut below_id = Some(last_id + 1);
         while let Some(id) = below_id {
             let mut rows = self.database.list(&self.chain.stream, id).await?;
@@ -334,7 +335,9 @@ impl<'a> Review<'a> {
                 let keys: Vec<_> = rows.iter().map(|it| it.key.clone()).collect();
                 let are_erased = erased_keys(stream.route, NO_ERASURE, &keys).await?;
                 for (row, is_erased) in rows.iter_mut().zip(are_erased) {
-                    row.has_erased_key = is_erased;
+                    // No key shows which doubtful row is the copy of a record that was erased by its offset.
+                    row.may_be_erased =
+                        is_erased || (has_ranges && row.reason == cause::Reason::Doubtful);
                 }
             }
             rows.iter().for_each(|it| comparison.add_row(it));

@@ -84,3 +84,13 @@ pub(crate) async fn erased_keys(
     }
     Ok(found)
 }
+
+/// Returns whether an erasure after `after` has selected records by their offsets.
+pub(crate) async fn has_erased_offsets(route: &Route, after: &str) -> Result<bool, Problem> {
+    let request = pb::CheckErasureRequest {
+        stream: route.stream.clone(),
+        after: after.to_owned(),
+        ..Default::default()
+    };
+    Ok(route.client.check_erasure(request).await?.has_later_ranges)
+}

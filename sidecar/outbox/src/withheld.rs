@@ -21,8 +21,8 @@ pub(crate) struct WithheldRow {
     pub(crate) time_ms: i64,
     /// The key, and whether the row is a deletion event.
     pub(crate) key: (Bytes, bool),
-    /// Whether any erasure has selected such records.
-    pub(crate) has_erased_key: bool,
+    /// Whether an erasure has selected such records, or may have selected the row's record by its offset.
+    pub(crate) may_be_erased: bool,
     pub(crate) key_hash: Hash,
     pub(crate) value_hash: Hash,
     pub(crate) headers: BTreeMap<String, String>,

@@ -59,7 +59,7 @@ BEGIN
     has_doubts := EXISTS (
         SELECT FROM unnest(strays || stream_name) AS listed (name), LATERAL (
             SELECT FROM @schema@.pyramid_outbox WHERE stream = listed.name AND NOT is_tracked
-                AND id >= @schema@.pyramid_outbox_first_id(CASE listed.name WHEN stream_name THEN 'doubtful' ELSE 'erased' END)
+                AND id >= @schema@.pyramid_outbox_first_id('erased')
                 AND id < @schema@.pyramid_outbox_first_id('repeat') LIMIT 1
         ) AS withheld
     ) OR (erasures ->> 'has_ranges')::boolean AND EXISTS (

@@ -340,7 +340,7 @@ fn parse_withheld(row: &SimpleQueryRow) -> Result<WithheldRow, Problem> {
         note: noted.and_then(|it| it.note),
         time_ms: required(row, "time_ms")?,
         key: parse_key(row)?.unwrap_or_default(),
-        has_erased_key: false,
+        may_be_erased: false,
         key_hash: hash("key_hash")?,
         value_hash: hash("value_hash")?,
         headers: headers

@@ -3,15 +3,15 @@
 
 use std::ops::Range;
 
-use pyramid_protocol::pb::v1::{self as pb, Reason};
+use pyramid_protocol::pb::v1::Reason;
 use serde_json::{Value, json};
 
-use super::verdict::{Destination, Judge, Verdict, is_misspelling};
+use super::verdict::{Destination, Judge, Verdict, destination_of_name};
 use super::visit::{BATCH_PLACES, Visit};
 use crate::database::{Part, Removal};
 use crate::ledger::{Check, Ledger};
 use crate::problem::Problem;
-use crate::stream::get_stream;
+use crate::stream::{get_stream, has_erased_offsets};
 
 /// The id from which an untracked row is withheld.
 const FIRST_WITHHELD_ID: i64 = 1 << 62;
@@ -45,13 +45,8 @@ pub(super) async fn run(
         epoch,
         ..
     } = pass.check;
-    let request = pb::CheckErasureRequest {
-        stream: visit.route.stream.clone(),
-        after,
-        ..Default::default()
-    };
-    let response = visit.route.client.check_erasure(request).await?;
-    let has_ranges = response.has_later_ranges || visit.state.ledger.has_ranges;
+    let has_ranges =
+        has_erased_offsets(&visit.route, &after).await? || visit.state.ledger.has_ranges;
     let changes =
         json!({ "check": null, "checked": newest, "epoch": epoch, "has_ranges": has_ranges });
     Ok(is_done && visit.note(&pass.expected, &changes).await?)
@@ -108,12 +103,10 @@ async fn destination_of(visit: &Visit<'_>, name: &str) -> Result<Option<Destinat
         Err(problem) if problem.is_transient() => return Err(problem),
         Ok(()) | Err(_) => return Ok(None),
     }
-    let is_misspelt = is_misspelling(name, visit.stream) || name.eq_ignore_ascii_case(own);
-    Ok(Some(if is_misspelt {
-        Destination::ThisStream
-    } else {
-        Destination::Unknown
-    }))
+    if name.eq_ignore_ascii_case(own) {
+        return Ok(Some(Destination::ThisStream));
+    }
+    Ok(destination_of_name(name, visit.stream))
 }
 
 struct Pass {

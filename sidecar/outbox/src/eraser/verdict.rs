@@ -12,7 +12,7 @@ use crate::withheld::Hash;
 /// The number of deletion events that a check remembers. The rows before any others are withheld.
 const EVENTS_MAX: usize = 20_000;
 
-/// A name is a misspelling if at most this many of its characters differ, and at most a third.
+/// A name is similar if at most this many of its characters differ, and at most a third.
 const TYPOS_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(super) enum Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Destination {
     ThisStream,
-    /// No stream has the name of the rows. They may be meant for another stream with similar keys.
+    /// The name of the rows is only similar. They may be meant for a new stream with the same keys.
     Unknown,
 }
 
@@ -94,10 +94,20 @@ fn hash(row: &KeyedRow) -> Hash {
     Sha256::digest(&row.key).into()
 }
 
-/// Returns whether a name that no stream has is a misspelling of `stream`.
-pub(super) fn is_misspelling(name: &str, stream: &str) -> bool {
-    let typos = strsim::osa_distance(&name.to_lowercase(), &stream.to_lowercase());
-    typos <= TYPOS_MAX && 3 * typos <= stream.chars().count()
+/// Returns what a name stands for that no stream has, or `None` if it is unlike `stream`. Sibling streams
+/// differ in a digit or in a replaced letter, so only a missing, an added or a swapped letter is a sure typo.
+pub(super) fn destination_of_name(name: &str, stream: &str) -> Option<Destination> {
+    let [name, stream] = [name, stream].map(str::to_lowercase);
+    let typos = strsim::osa_distance(&name, &stream);
+    let [digits, own_digits] = [&name, &stream].map(|it| it.replace(|c: char| !c.is_numeric(), ""));
+    let has_replaced_letter = strsim::hamming(&name, &stream) == Ok(1);
+    let is_sure = typos <= 1 && digits == own_digits && !has_replaced_letter;
+    let is_similar = typos <= TYPOS_MAX && 3 * typos <= stream.chars().count();
+    is_similar.then_some(if is_sure {
+        Destination::ThisStream
+    } else {
+        Destination::Unknown
+    })
 }
 
 #[cfg(test)]
@@ -151,12 +161,20 @@ mod tests {
     }
 
     #[test]
-    fn only_a_similar_name_is_a_misspelling() {
-        for name in ["order", "ordres", "Orders", "odres"] {
-            assert!(is_misspelling(name, "orders"), "{name}");
-        }
-        for (name, stream) in [("orders-eu", "orders"), ("ord", "orders"), ("b", "a")] {
-            assert!(!is_misspelling(name, stream), "{name}");
+    fn sibling_is_no_sure_misspelling() {
+        for (name, stream, expected) in [
+            ("order", "orders", Some(ThisStream)),
+            ("ordres", "orders", Some(ThisStream)),
+            ("Orders", "orders", Some(ThisStream)),
+            ("odres", "orders", Some(Unknown)),
+            ("orders2", "orders", Some(Unknown)),
+            ("orders-b", "orders-a", Some(Unknown)),
+            ("orders-us", "orders-eu", Some(Unknown)),
+            ("shard-21", "shard-12", Some(Unknown)),
+            ("orders-eu", "orders", None),
+            ("b", "a", None),
+        ] {
+            assert_eq!(destination_of_name(name, stream), expected, "{name}");
         }
     }
 }

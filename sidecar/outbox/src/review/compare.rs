@@ -174,7 +174,7 @@ impl<'a> Comparison<'a> {
                 Reason::Erased => Finding::Erased,
                 Reason::Copy | Reason::Repeat | Reason::Unsure => Finding::New,
             },
-            has_erased_key: row.has_erased_key,
+            may_be_erased: row.may_be_erased,
             is_overtaken: false,
             stop: match (row.reason, verdict) {
                 (Reason::Unsure, Verdict::Unsure | Verdict::OtherDatabase) => Stop::Cause,
@@ -354,7 +354,7 @@ impl<'a> Comparison<'a> {
                 row.finding = Finding::Unknown;
             }
             // No choice for other rows may bring an erased record back.
-            if row.has_erased_key {
+            if row.may_be_erased {
                 row.finding = Finding::Erased;
             }
             // Records without a key have no order to keep.

@@ -31,7 +31,7 @@ pub struct PlannedRow {
     /// Whether the stream has a newer record with the row's key.
     pub is_overtaken: bool,
     pub(crate) stop: Stop,
-    pub(crate) has_erased_key: bool,
+    pub(crate) may_be_erased: bool,
 }
 
 impl PlannedRow {

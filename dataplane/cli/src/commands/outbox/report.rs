@@ -24,7 +24,7 @@ fn describe(finding: Finding) -> (&'static str, &'static str) {
         ),
         Finding::New => ("new", "the stream has no such record"),
         Finding::Unknown => ("unknown", "may have been sent; the stream cannot show that"),
-        Finding::Erased => ("erased", "its key is erased; may bring erased data back"),
+        Finding::Erased => ("erased", "may bring erased data back"),
         Finding::Behind => ("behind", "only waits for the rows before it"),
         Finding::Again => ("again", "is to be published again; released"),
     }

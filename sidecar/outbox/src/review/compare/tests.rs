@@ -38,7 +38,7 @@ fn compare(sent: &[Push], withheld: &[Push], reason: Reason) -> Plan {
             note: None,
             time_ms: 0,
             key: Default::default(),
-            has_erased_key: false,
+            may_be_erased: false,
             key_hash: Sha256::digest(key).into(),
             value_hash: Sha256::digest(value).into(),
             headers: [("traceparent".to_owned(), id.to_string())].into(),
