@@ -234,7 +234,7 @@ class Erasures(PusherTest):
         self.pyramid("stream", "append", "orders", "--key=7", "secret")
         self.pyramid("stream", "erase", "orders", "--key=7", "--reason=test", "--yes")
         self.capture(8)
-        self.start_pusher().wait_error("REPAIR_NEEDED")
+        self.start_pusher().wait_remedy("REPAIR_NEEDED", "repair")
         self.assertIn("7", self.repair(3, "--yes")[2])
         self.assertEqual(self.pairs(), [])
         self.db.query("DELETE FROM payment WHERE id = 7")

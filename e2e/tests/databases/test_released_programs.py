@@ -1,6 +1,6 @@
 """Upgrades and rolls back while the programs of version 0.1.0 run. `make released-test` provides them in RELEASED_BIN."""
 
-from released import RELEASED_SQL, ROLES_OF_HEADER, ROLES_OF_PAGES, Scenario
+from released import RELEASED_SQL, ROLES_OF_HEADER, ROLES_OF_PAGES, Scenario, released_program
 
 
 class WithReleasedPrograms(Scenario):
@@ -58,3 +58,24 @@ class WithReleasedPrograms(Scenario):
             self.start_pushers(ROLES_OF_HEADER, is_released=True)
             self.wait_for_progress()
         self.assert_exact()
+
+    def test_erased_records_stay_erased_and_lose_their_rows(self):
+        def kept_rows():
+            return self.shop.value("SELECT count(*) FROM pyramid_outbox WHERE key = 'ann'")
+
+        self.start_writer(is_released=True)
+        pusher = self.start_sender(ROLES_OF_PAGES, is_released=True)
+        self.place_orders(lambda count: count >= 4)
+        self.wait_sent()
+        erase = [released_program("pyramid"), "stream", "erase", "orders", "--key=ann", "--reason=test", "--yes"]
+        self.run_command(*erase, check=True)
+        self.assertGreater(kept_rows(), 0)
+        records = self.records("orders")
+        self.assertNotIn("ann", [it.get("key") for it in records])
+        self.stop(pusher, self.writer)
+
+        self.upgrade_sql()
+        self.start_writer()
+        self.start_sender(ROLES_OF_PAGES)
+        self.until("the outbox has no row of the key", lambda: kept_rows() == 0)
+        self.assertEqual(self.records("orders"), records)
