@@ -295,7 +295,9 @@ impl<'a> Sender<'a> {
         let stream = self.stream.as_str();
         let copy = polled.copy;
         let answer = (*self.has_original.borrow_and_update()).filter(|(id, _)| *id == copy.id);
-        match answer {
+        // A Writer that names no erasure is too old to know of copies, and would never answer.
+        let is_old_writer = (self.target.sighting()).is_some_and(|it| it.newest.is_empty());
+        match answer.or(is_old_writer.then_some((copy.id, false))) {
             _ if !copy.is_new => Ok(true),
             Some((_, true)) => Err(original_is_sending(&polled.schema)),
             Some((_, false)) => {
