@@ -230,6 +230,15 @@ class Repairs(PusherTest):
 
 
 class Erasures(PusherTest):
+    def test_repair_remembers_an_erasure_whose_records_are_trimmed(self):
+        self.capture(3)
+        self.start_pusher()
+        self.wait_live()
+        self.pyramid("stream", "erase", "orders", "--key=2", "--reason=test", "--yes")
+        self.pyramid("stream", "trim", "orders", "2", "--yes")
+        self.assertEqual(sorted(self.repair(3, "--yes")[2]), ["1", "2"])
+        self.assertEqual(self.end(), 3)
+
     def test_new_database_backfills_no_erased_person(self):
         self.pyramid("stream", "append", "orders", "--key=7", "secret")
         self.pyramid("stream", "erase", "orders", "--key=7", "--reason=test", "--yes")

@@ -154,7 +154,9 @@ class Definitions(CaptureSql):
             ("ALTER TABLE {0} DROP CONSTRAINT {0}_pkey, ADD PRIMARY KEY (id, n)", "broken", "primary key of public.t3 has changed", ""),
             ("ALTER TABLE {0} SET UNLOGGED", "broken", "is unlogged", "ALTER TABLE {0} SET LOGGED"),
             ("SELECT pyramid_uncapture('{0}'); ALTER TABLE {0} ALTER n TYPE bigint; SELECT pyramid_capture('{0}', '{0}', '{{n}}')", "needs repair", "", ""),
-            ("ALTER TYPE mood RENAME VALUE 'good' TO 'fine'", "needs repair", "enum was renamed", ""),
+            ("ALTER TABLE {0} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; CREATE POLICY own ON {0} USING (true); SELECT FROM {0} FOR UPDATE; "
+             "UPDATE {0} SET n = 2", "broken", "row-level security hides", "TRUNCATE {0}; ALTER TABLE {0} NO FORCE ROW LEVEL SECURITY"),
+            ("ALTER TYPE mood RENAME VALUE 'good' TO 'fine'; ALTER TYPE mood ADD VALUE 'good'", "needs repair", "enum was renamed", ""),
         ]):
             with self.subTest(change):
                 name = f"t{number}"
@@ -168,6 +170,46 @@ class Definitions(CaptureSql):
                 pusher.finish()
                 self.session.execute(f"{remedy.format(name)}; SELECT pyramid_capture('{name}', '{name}', '{{m}}')")
                 self.assert_state(pusher, "needs repair")
+
+    def test_withheld_row_needs_a_repair_however_it_is_settled(self):
+        for number, settle in enumerate(["pyramid_outbox_drop_withheld('erased')", "pyramid_outbox_settle('{}', '{}', 'revive', NULL)"]):
+            pusher = self.capture(f"t{number}", rows=f"INSERT INTO t{number} VALUES (1, 1)")
+            pusher.finish()
+            self.session.execute(f"UPDATE t{number} SET n = 2")
+            marks = self.db.value("SELECT array_agg(mark)::text FROM pyramid_outbox_queue")
+            self.session.execute("SELECT pyramid_outbox_put_aside(%s, %s, 'erased')", [pusher.stream, marks])
+            self.session.execute(f"SELECT {settle.format(pusher.stream, marks)}")
+            self.assert_state(pusher, "needs repair")
+
+    def test_backfill_does_not_restart_by_itself_after_an_erasure(self):
+        pusher = self.capture("item", rows="INSERT INTO item SELECT i, i FROM generate_series(1, 1500) AS i")
+        pusher.step()
+        check = "SELECT pyramid_outbox_note_erasures('item', '{}', jsonb_build_object('check', jsonb_build_object('is_witnessed', %s)))"
+        for is_witnessed, state in [(False, "needs repair"), (True, "backfilling")]:
+            with self.session.transaction(force_rollback=True):
+                self.session.execute(check, [is_witnessed])
+                self.assertEqual(self.session.execute("SELECT state FROM pyramid_captures()").fetchone(), (state,))
+        pusher.finish()
+        pusher.archive()
+        self.session.execute("""UPDATE pyramid_outbox_streams SET erasures = '{"checked": "1:7"}'; SELECT pyramid_outbox_cut('item', 0)""")
+        self.assert_state(pusher, "needs repair")
+
+    def test_key_of_a_domain_without_null(self):
+        self.session.execute("CREATE DOMAIN base AS char(2) NOT NULL; CREATE DOMAIN code AS base")
+        pusher = self.capture("item", "(id code PRIMARY KEY, n int)", "INSERT INTO item VALUES ('de', 1), ('fr', 2)")
+        self.assertEqual(numbers(pusher), {"de": 1, "fr": 2})
+
+    def test_busy_or_moved_partitions_stop_nothing(self):
+        pusher = self.capture("item", f"{ITEM} PARTITION BY RANGE (id)",
+                              "CREATE TABLE p0 PARTITION OF item FOR VALUES FROM (0) TO (10); INSERT INTO item VALUES (1, 1)")
+        self.session.execute("CREATE TABLE p1 PARTITION OF item FOR VALUES FROM (10) TO (20)")
+        with self.other.transaction():
+            self.other.execute("INSERT INTO p1 VALUES (11, 2)")
+            self.assertEqual(numbers(pusher), {"1": 1})
+        self.assertEqual(numbers(pusher), {"1": 1, "11": 2})
+        self.assert_state(pusher, "live")
+        self.session.execute(f"CREATE TABLE root {ITEM} PARTITION BY RANGE (id); ALTER TABLE root ATTACH PARTITION item DEFAULT; DELETE FROM root")
+        self.assert_state(pusher, "broken", "is a partition")
 
     def test_partitions(self):
         pusher = self.capture("item", f"{ITEM} PARTITION BY RANGE (id)",

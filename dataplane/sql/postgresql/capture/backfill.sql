@@ -179,7 +179,16 @@ BEGIN
     IF (capture.state <> 'broken') IS NOT TRUE THEN
         RETURN;
     END IF;
-    PERFORM @schema@.pyramid_outbox_capture_guard(stream_name, capture.unguarded);
+    -- A new partition's writers queue behind a lock that is only requested. So few attempts wait, and none stops the step.
+    IF capture.unguarded IS NOT NULL THEN
+        BEGIN
+            EXECUTE 'LOCK TABLE ONLY ' || array_to_string(capture.unguarded, ', ONLY ') || ' IN SHARE ROW EXCLUSIVE MODE'
+                || CASE WHEN random() < 0.9 THEN ' NOWAIT' ELSE '' END;
+            PERFORM @schema@.pyramid_outbox_capture_guard(stream_name, capture.unguarded);
+        EXCEPTION WHEN lock_not_available THEN
+            NULL;
+        END;
+    END IF;
 
     IF is_backfill THEN
         -- A restore may have brought erased persons back, so only a repair may continue after one.

@@ -61,6 +61,12 @@ BEGIN
     RETURN true;
 END $$;
 
+-- Returns whether this role sees all rows of a table. If a later change of the table ends that, the capture is broken,
+-- but the application's writes must continue.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_can_read(member regclass) RETURNS boolean STABLE LANGUAGE sql AS $$
+    SELECT has_table_privilege(member::oid, 'SELECT') AND NOT row_security_active(member::oid)
+$$;
+
 -- Publishes a deletion event for each row of a table that is about to be truncated. One record for all rows would
 -- reach only one shard of a consumer.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_truncate(stream_name text, member regclass, trigger_name name) RETURNS void
@@ -70,7 +76,7 @@ BEGIN
     IF (
         SELECT count(*) = 2 FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock'
             AND relation IN ('@schema@.pyramid_outbox'::regclass, '@schema@.pyramid_outbox_queue'::regclass)
-    ) THEN
+    ) OR NOT @schema@.pyramid_outbox_capture_can_read(member) THEN
         PERFORM @schema@.pyramid_outbox_capture_diverge(stream_name);
     ELSIF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
         RAISE feature_not_supported USING MESSAGE =
@@ -118,8 +124,9 @@ BEGIN
             'Pyramid''s schema @schema@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
     -- Check the table before any use of its row, because any role can attach this function to a table of its own.
     ELSIF TG_RELID <> @schema@.@capture@_table() AND pg_partition_root(TG_RELID) IS DISTINCT FROM @schema@.@capture@_table() THEN
-        -- A detached partition keeps its trigger for TRUNCATE.
-        IF TG_OP = 'TRUNCATE' THEN
+        -- A detached partition keeps its trigger for TRUNCATE, and its inherited one until the detaching has ended. Or the
+        -- captured table has become a partition itself. The capture shows an error in these cases.
+        IF TG_OP = 'TRUNCATE' OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = TG_RELID AND tgname = TG_NAME AND tgparentid <> 0) THEN
             RETURN NULL;
         END IF;
         RAISE insufficient_privilege USING MESSAGE =
@@ -143,14 +150,18 @@ BEGIN
             RETURN NULL;
         END IF;
     ELSIF old_key IS NOT NULL THEN
-        IF NOT EXISTS (SELECT FROM @schema@.@capture@_find(OLD, old_key)) THEN
+        IF NOT @schema@.pyramid_outbox_capture_can_read(@schema@.@capture@_table()) THEN
+            ignored := @schema@.pyramid_outbox_capture_publish(TG_ARGV[0], old_key, ''::text, NULL::text);
+        ELSIF NOT EXISTS (SELECT FROM @schema@.@capture@_find(OLD, old_key)) THEN
             ignored := @schema@.pyramid_outbox_capture_publish(TG_ARGV[0], old_key, ''::text, NULL::text);
         END IF;
     END IF;
     -- A version without xmax is current. A needless lookup would make serializable inserts conflict.
     IF new_key IS NOT NULL THEN
         IF NEW.xmax <> 0 THEN
-            SELECT current INTO content FROM @schema@.@capture@_find(NEW, new_key) AS current;
+            IF @schema@.pyramid_outbox_capture_can_read(@schema@.@capture@_table()) THEN
+                SELECT current INTO content FROM @schema@.@capture@_find(NEW, new_key) AS current;
+            END IF;
         END IF;
         IF content IS NOT NULL THEN
             ignored := @schema@.pyramid_outbox_capture_publish(TG_ARGV[0], new_key, content, lower(TG_OP COLLATE "C"));

@@ -78,7 +78,11 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_key(source regclass)
 RETURNS TABLE (place bigint, number smallint, column_name text, column_type text, operator text) STABLE LANGUAGE plpgsql AS $$
 BEGIN
     RETURN QUERY
-    SELECT listed.place, attnum, quote_ident(attname) COLLATE "default", format_type(atttypid, atttypmod), ' OPERATOR(' || (
+    SELECT listed.place, attnum, quote_ident(attname) COLLATE "default", coalesce((
+        -- A domain could refuse the NULL that stands for the start of the table.
+        SELECT format_type(domain.typbasetype, domain.typtypmod) FROM pg_type AS domain JOIN pg_type AS base ON base.oid = domain.typbasetype
+        WHERE domain.oid = ANY (@schema@.pyramid_outbox_capture_types(source, ARRAY[attnum])) AND base.typtype <> 'd' LIMIT 1
+    ), format_type(atttypid, atttypmod)), ' OPERATOR(' || (
         SELECT oprnamespace::regnamespace::text FROM pg_opclass JOIN pg_amop ON amopfamily = opcfamily JOIN pg_operator ON pg_operator.oid = amopopr
         WHERE pg_opclass.oid = indclass[listed.place - 1] AND amoplefttype = opcintype AND amoprighttype = opcintype AND amopstrategy = 3
     ) || '.'
@@ -122,7 +126,7 @@ END $$;
 --   stuck         the backfill has reached a row that no record can hold, which `problem` names
 --   paused, backfilling, live
 -- `leaves` are the tables that hold the rows. `unguarded` are new partitions, which have inherited the row trigger
--- but lack the one for TRUNCATE. `labels` are the values of the captured enums, which can be renamed without a trigger.
+-- but lack the one for TRUNCATE. `labels` are the ids and values of the captured enums, which can be renamed without a trigger.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_state(
     stream_name text, OUT source regclass, OUT state text, OUT problem text, OUT backfilled_rows bigint, OUT estimated_rows bigint,
     OUT leaves regclass[], OUT unguarded regclass[], OUT labels text[], OUT triggers oid[]
@@ -170,13 +174,16 @@ BEGIN
     END IF;
 
     types := @schema@.pyramid_outbox_capture_types(source, @schema@.pyramid_outbox_capture_fields(stream_name, '_value'));
-    labels := ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = ANY (types) ORDER BY enumlabel);
+    labels := ARRAY(SELECT oid || ':' || enumlabel FROM pg_enum WHERE enumtypid = ANY (types) ORDER BY oid);
     triggers := ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (members) AND tgname = row_trigger ORDER BY tgrelid <> source, oid);
     problem := CASE
         -- A partition that is attached again gets a new trigger.
         WHEN NOT chain.capture_tables <@ leaves OR chain.capture_triggers[1] = triggers[1] AND NOT chain.capture_triggers <@ triggers
             THEN 'a partition was dropped or detached'
-        WHEN NOT chain.capture_labels <@ labels THEN 'a value of an enum was renamed'
+        -- A dump changes the ids of the values too.
+        WHEN NOT chain.capture_labels <@ labels AND (chain.capture_triggers[1] = triggers[1] OR EXISTS (
+            SELECT regexp_replace(unnest(chain.capture_labels), '^[0-9]+', '') EXCEPT ALL SELECT regexp_replace(unnest(labels), '^[0-9]+', '')
+        )) THEN 'a value of an enum was renamed'
         -- A table keeps its first file until it is truncated or rewritten.
         WHEN EXISTS (SELECT FROM pg_class WHERE oid = ANY (unguarded) AND relfilenode NOT IN (0, oid)) THEN 'a new partition may have been truncated'
         WHEN chain.diverged_at IS NOT NULL THEN 'the database has lost commits, may have erased persons, or has changes that were not captured'

@@ -200,8 +200,11 @@ DECLARE
     removed_marks uuid[];
 BEGIN
     -- A recovery has lost backfilled rows that were deleted when they were archived.
-    PERFORM @schema@.pyramid_outbox_capture_rewind(stream_name)
-    WHERE EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > base AND is_backfill AND marks = '{}');
+    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > base AND is_backfill AND marks = '{}') THEN
+        PERFORM @schema@.pyramid_outbox_capture_rewind(stream_name);
+        -- The table may still have a person who is erased from the stream, so only a repair may publish it again.
+        UPDATE @schema@.pyramid_outbox_streams SET diverged_at = clock_timestamp() WHERE stream = stream_name AND erasures IS NOT NULL;
+    END IF;
     WITH removed AS (DELETE FROM @schema@.pyramid_outbox_batches WHERE stream = stream_name AND number > base RETURNING number, marks)
     SELECT array_agg(mark ORDER BY number, place) INTO removed_marks FROM removed, unnest(marks) WITH ORDINALITY AS listed (mark, place);
     IF removed_marks IS NOT NULL THEN

@@ -78,7 +78,11 @@ BEGIN
     stored := coalesce((@schema@.pyramid_outbox_lock(stream_name)).erasures, '{}');
     is_done := NOT EXISTS (SELECT FROM jsonb_each(expected) WHERE value <> coalesce(stored -> key, 'null'));
     IF is_done AND changes <> '{}' THEN
-        UPDATE @schema@.pyramid_outbox_streams SET erasures = jsonb_strip_nulls(stored || changes) WHERE stream = stream_name;
+        UPDATE @schema@.pyramid_outbox_streams SET erasures = jsonb_strip_nulls(stored || changes),
+            -- An erasure that the pusher has not seen may be from before a restore, which has brought the person back.
+            diverged_at = CASE WHEN changes #> '{check,is_witnessed}' = 'false' AND backfilled_tables < cardinality(capture_tables)
+                THEN clock_timestamp() ELSE diverged_at END
+        WHERE stream = stream_name;
     END IF;
 END $$;
 

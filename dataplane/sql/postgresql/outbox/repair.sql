@@ -88,6 +88,10 @@ BEGIN
         RAISE invalid_parameter_value USING MESSAGE =
             'pyramid_outbox_drop_withheld: the reason must be ''copy'', ''doubtful'', ''erased'' or ''repeat''. Other rows need `pyramid outbox review`';
     END IF;
+    -- The row of a captured table may be the last state of its key.
+    PERFORM @schema@.pyramid_outbox_capture_diverge(stream) FROM (
+        SELECT DISTINCT stream FROM @schema@.pyramid_outbox WHERE NOT is_tracked AND id >= 1::bigint << 62 AND @schema@.pyramid_outbox_reason(id) = reason
+    ) AS withheld WHERE reason <> 'copy' AND @schema@.pyramid_outbox_is_captured(stream);
     DELETE FROM @schema@.pyramid_outbox WHERE NOT is_tracked AND id >= 1::bigint << 62 AND @schema@.pyramid_outbox_reason(id) = reason;
     GET DIAGNOSTICS row_count = ROW_COUNT;
     RETURN row_count;

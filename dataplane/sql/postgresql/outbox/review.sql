@@ -99,6 +99,9 @@ BEGIN
     END IF;
     GET DIAGNOSTICS row_count = ROW_COUNT;
     PERFORM set_config('pyramid.is_expiring', '', true);
+    -- The row of a captured table may have been the last state of its key, or an older one than the stream has.
+    PERFORM @schema@.pyramid_outbox_capture_diverge(stream_name)
+    WHERE row_count > 0 AND action <> 'note' AND @schema@.pyramid_outbox_is_captured(stream_name);
     RETURN row_count;
 END $$;
 

@@ -29,6 +29,8 @@ pub enum Difference {
 pub(super) struct Gaps {
     pub(super) has_erased_records: bool,
     pub(super) is_trimmed: bool,
+    /// Whether it has records that this outbox has not sent, which the comparison leaves out.
+    pub(super) has_other_records: bool,
 }
 
 /// The place of a key in the file of keys.
@@ -54,6 +56,8 @@ pub struct Differences {
     keys: File,
     found: Sorter<(KeyPlace, Difference)>,
     counts: [u64; 3],
+    /// Whether consumers may have keys that the comparison has not seen.
+    pub may_lack_keys: bool,
     /// The result of `pyramid_outbox_capture_version` before the comparison.
     pub(super) version: String,
 }
@@ -128,6 +132,7 @@ impl Comparison {
             keys: self.keys.into_inner()?,
             found: Sorter::default(),
             counts: [0; 3],
+            may_lack_keys: gaps.is_trimmed || gaps.has_other_records,
             version,
         };
         let mut current: Option<KeyHistory> = None;
@@ -228,6 +233,7 @@ mod tests {
             let gaps = Gaps {
                 is_trimmed: stream == 1,
                 has_erased_records: stream == 2,
+                has_other_records: false,
             };
             let mut differences = comparison.finish(gaps, String::new()).unwrap();
             for difference in [Changed, Deleted, MaybeErased] {

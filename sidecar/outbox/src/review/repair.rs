@@ -13,6 +13,7 @@ use super::{POLL_INTERVAL, Review};
 use crate::backfill::CaptureState;
 use crate::batch::{self, OwnHeaders, ROWS_MAX};
 use crate::database::{CaptureVersion, Chain};
+use crate::ledger::number_of;
 use crate::problem::Problem;
 use crate::stream::{History, get_stream};
 
@@ -52,9 +53,12 @@ impl Review<'_> {
         self.flush().await?;
         let info = get_stream(stream.route).await?;
         let offsets = info.first_offset..info.next_offset;
+        let page = stream.route.client.list_cursor_pages(&stream.route.stream);
         let mut gaps = Gaps {
             is_trimmed: offsets.start > 0,
-            has_erased_records: false,
+            // A trim removes the placeholders, and an import brings them without their erasure.
+            has_erased_records: number_of(&page.await?.newest_erasure) > 0,
+            has_other_records: false,
         };
         let cursor_name = self.chain.cursor_name();
         let total = offsets.end - offsets.start;
@@ -62,6 +66,7 @@ impl Review<'_> {
         let reading = stream.read(offsets, |offset, record| {
             gaps.has_erased_records |= record.erased;
             let is_own = OwnHeaders::of(record).batch_of(&cursor_name).is_some();
+            gaps.has_other_records |= !is_own && !record.erased;
             if is_own && !record.erased && !record.key.is_empty() {
                 comparison.add_record(offset, &record.key, &record.value);
             }

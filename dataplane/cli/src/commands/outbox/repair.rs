@@ -12,7 +12,7 @@ use super::database::{DatabaseArgs, Steps, explain};
 use crate::backend::Backend;
 use crate::connection::{ChunkArgs, get_stream};
 use crate::exit::ProblemsError;
-use crate::output::{Output, confirm, format_table, pluralize};
+use crate::output::{Output, confirm, format_table, pluralize, print_notice};
 
 /// The number of keys that are shown of the rows that may be erased.
 const SHOWN_KEYS_MAX: usize = 20;
@@ -101,7 +101,13 @@ async fn repair(
     let repaired = Box::pin(review.repair(&mut differences, args.include_erased)).await;
     steps.clear();
     let is_complete = repaired.map_err(explain)?;
-    let text = match is_complete {
+    if differences.may_lack_keys {
+        print_notice(&format!(
+            "warning: {stream} is trimmed, or has records of another database; consumers keep the \
+             keys that only those records had, even if the table lacks them"
+        ));
+    }
+    let text = match is_complete && !differences.may_lack_keys {
         true => format!("Published {records}. The stream agrees with the table."),
         false => format!("Published {records}."),
     };
