@@ -33,7 +33,7 @@ include e2e/tests/databases/released.mk
 	examples examples-all generate test test-slow test-sim test-smoke test-sql test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
-	valgrind bench-load bench bench-publish bench-instructions bench-kafka-port bench-failover bench-handover bench-history bench-soak bench-operator
+	valgrind bench-load bench bench-publish bench-instructions bench-kafka-port bench-backfill bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -365,6 +365,13 @@ bench-kafka-port: $(if $(BIN),,programs) $(KAFKA) $(KAFKA_TOOLS) ## run kafka-pr
 	$(CC) -O2 -Wall -o $(BENCH)/slow-sync e2e/bench/slow_sync.c
 	e2e/bench/kafka_port.py --programs $(or $(BIN),$(DIST)) --slow-sync $(BENCH)/slow-sync \
 		--kafka $(KAFKA) --kafka-tools $(KAFKA_TOOLS) $(BENCH_FLAGS)
+
+bench-backfill: PROGRAMS := pyramid pyramid-writer pyramid-pusher
+bench-backfill: $(if $(BIN),,programs) $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM) ## compare the backfill of a captured table with Debezium's incremental snapshot
+	mkdir -p $(BENCH)
+	$(CC) -O2 -Wall -o $(BENCH)/slow-sync e2e/bench/slow_sync.c
+	e2e/bench/backfill.py --programs $(or $(BIN),$(DIST)) --slow-sync $(BENCH)/slow-sync \
+		--kafka $(KAFKA) --kafka-tools $(KAFKA_TOOLS) --debezium $(DEBEZIUM) $(BENCH_FLAGS)
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/bench/failover.py --programs $(DIST)
