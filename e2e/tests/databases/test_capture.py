@@ -89,6 +89,7 @@ class Guide(DevTest):
             self.db.query("UPDATE pyramid_outbox_settings SET backfill_share = DEFAULT")
             self.assert_applied("dev-payments")
             self.assertEqual(self.db.query("SELECT state FROM pyramid_captures()"), [("live",)])
+            self.pyramid("outbox", "repair", "payments", "--dry-run")
         self.assert_applied("dev-payments")
         self.assertEqual(reports.query("SELECT customer_id, amount FROM totals ORDER BY 1"), self.db.query(TOTALS))
         self.assertEqual(reports.query("SELECT key::int, customer_id, amount FROM payments ORDER BY 1"),
@@ -195,6 +196,7 @@ class Repairs(PusherTest):
         self.db.query("UPDATE payment SET amount = 0 WHERE id = 2")
         self.wait_sent()
         self.until("the metrics show the backfill", lambda: pusher.metrics().get("backfilled_rows") == 0)
+        self.until("the pusher is ready", lambda: self.api.get(f"http://{pusher.ops}/readyz").is_success)
         backup = self.db.dump()
         self.db.query("UPDATE pyramid_outbox_settings SET backfill_share = 1")
         self.wait_live()

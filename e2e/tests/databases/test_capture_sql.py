@@ -3,7 +3,7 @@
 import psycopg
 
 from capture import ModelPusher, from_guide, require_capture
-from fixtures import COPIED_SCRIPTS, run
+from fixtures import COPIED_SCRIPTS, PostgreSQLDatabase, run
 from outbox import OUTBOX_TABLES, DatabaseTest
 from roles import RELEASED_SQL, as_role, is_denied
 
@@ -86,6 +86,38 @@ class Records(CaptureSql):
         pusher.finish()
         self.assertEqual([value for _, value in pusher.records()], [f'{{"orderId":"a","key":{it},"it\'s $1":null}}' for it in [1, 2]] + [""])
 
+    def test_serializable_upserts_do_not_conflict(self):
+        pusher = self.capture("item", rows="INSERT INTO item VALUES (1, 0), (2, 0)")
+        pusher.finish()
+        for statement in ["BEGIN ISOLATION LEVEL SERIALIZABLE", "INSERT INTO item VALUES ({0}, 1) ON CONFLICT (id) DO UPDATE SET n = 1",
+                          "INSERT INTO item VALUES ({0}00, 1)", "COMMIT"]:
+            for key, session in enumerate([self.session, self.other], 1):
+                session.execute(statement.format(key))
+        self.assertEqual(numbers(pusher), {"1": 1, "2": 1, "100": 1, "200": 1})
+
+    def test_one_transaction_truncates_the_tables_and_then_the_outbox(self):
+        for name in ["item", "payment"]:
+            self.capture(name, rows=f"INSERT INTO {name} VALUES (1, 1)").finish()
+        self.session.execute("TRUNCATE item; TRUNCATE payment; TRUNCATE pyramid_outbox, pyramid_outbox_queue")
+        self.assertEqual(self.db.value("SELECT count(*) FROM pyramid_outbox"), 0)
+
+    def test_byte_that_is_no_character_names_its_row(self):
+        require_capture(self, self.db)
+        self.server.admin.query("CREATE DATABASE legacy OWNER app ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0")
+        self.db = PostgreSQLDatabase(self.server, "legacy")
+        self.db.migrate()
+        self.session = self.enterContext(psycopg.connect(self.db.url, autocommit=True, client_encoding="utf8"))
+        self.session.execute(r"""CREATE TABLE item (id text PRIMARY KEY, n text); INSERT INTO item VALUES ('a', E'\xfc'), (E'b\xfc', ''), ('c', 'tea');
+                                 SELECT pyramid_capture('item', 'item', '{n}')""")
+        pusher = ModelPusher(self.session, "item")
+        for problem, remedy in [("the key 'a' has a byte", "UPDATE item SET n = 'u' WHERE id = 'a'"),
+                                ("the key of a row has a byte", "DELETE FROM item WHERE id LIKE 'b%'")]:
+            pusher.finish()
+            self.assertIn(problem, self.session.execute("SELECT problem FROM pyramid_captures()").fetchone()[0])
+            self.session.execute(remedy)
+        self.assertEqual(numbers(pusher), {"a": "u", "c": "tea"})
+        self.assert_fails("cannot capture .* no character", r"INSERT INTO item VALUES ('d', E'\xfc')")
+
     def test_large_rows(self):
         fits = 999000 - len('{"id":1,"n":""}')
         pusher = self.capture("item", "(id int PRIMARY KEY, n text, secret text)",
@@ -111,6 +143,7 @@ class Definitions(CaptureSql):
         for error, table, arguments in [
             ("needs a primary key", "TABLE t (n int)", "'t', '{n}'"),
             ("needs a primary key", "TABLE t (n int PRIMARY KEY DEFERRABLE)", "'t', '{n}'"),
+            ("is an array or JSON", "EXTENSION hstore; CREATE TABLE t (n hstore PRIMARY KEY)", "'t', '{n}'"),
             ("is unlogged", f"UNLOGGED TABLE t {ITEM}", "'t', '{n}'"),
             ("not a table of the application", "VIEW t AS SELECT 1 AS n", "'t', '{n}'"),
             ("inherits from", f"TABLE t {ITEM}; CREATE TABLE heir () INHERITS (t)", "'t', '{n}'"),
@@ -152,6 +185,7 @@ class Definitions(CaptureSql):
             ("ALTER TABLE {0} DISABLE TRIGGER USER; ALTER TABLE {0} ENABLE TRIGGER USER", "broken", "was disabled", ""),
             ("ALTER TABLE {0} DROP CONSTRAINT {0}_pkey", "broken", "needs a primary key", "ALTER TABLE {0} ADD PRIMARY KEY (id)"),
             ("ALTER TABLE {0} DROP CONSTRAINT {0}_pkey, ADD PRIMARY KEY (id, n)", "broken", "primary key of public.t3 has changed", ""),
+            ("ALTER TABLE {0} DROP CONSTRAINT {0}_pkey, ADD PRIMARY KEY (id)", "needs repair", "primary key was dropped", ""),
             ("ALTER TABLE {0} SET UNLOGGED", "broken", "is unlogged", "ALTER TABLE {0} SET LOGGED"),
             ("SELECT pyramid_uncapture('{0}'); ALTER TABLE {0} ALTER n TYPE bigint; SELECT pyramid_capture('{0}', '{0}', '{{n}}')", "needs repair", "", ""),
             ("ALTER TABLE {0} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; CREATE POLICY own ON {0} USING (true); SELECT FROM {0} FOR UPDATE; "
@@ -191,8 +225,11 @@ class Definitions(CaptureSql):
                 self.assertEqual(self.session.execute("SELECT state FROM pyramid_captures()").fetchone(), (state,))
         pusher.finish()
         pusher.archive()
-        self.session.execute("""UPDATE pyramid_outbox_streams SET erasures = '{"checked": "1:7"}'; SELECT pyramid_outbox_cut('item', 0)""")
-        self.assert_state(pusher, "needs repair")
+        self.session.execute("""UPDATE pyramid_outbox_streams SET erasures = '{"checked": "1:7"}'""")
+        for restart in ["pyramid_outbox_cut('item', 0)", "pyramid_capture('item', 'item', '{}')"]:
+            with self.session.transaction(force_rollback=True):
+                self.session.execute(f"SELECT {restart}")
+                self.assertEqual(self.session.execute("SELECT state FROM pyramid_captures()").fetchone(), ("needs repair",), restart)
 
     def test_key_of_a_domain_without_null(self):
         self.session.execute("CREATE DOMAIN base AS char(2) NOT NULL; CREATE DOMAIN code AS base")
@@ -239,8 +276,11 @@ class Definitions(CaptureSql):
         before = self.db.query("SELECT stream, state, backfilled_rows, (SELECT count(*) FROM pyramid_outbox) FROM pyramid_captures()")
         self.assertEqual(before, [("item", "backfilling", 1000, 1000)])
         self.db.run_script(self.db.dump())
-        self.assertEqual(self.db.query("SELECT stream, state, backfilled_rows, (SELECT count(*) FROM pyramid_outbox) FROM pyramid_captures()"), before)
-        self.assertEqual((len(pusher.finish()), len(pusher.records())), (1500, 1500))
+        self.assertEqual(self.db.query("SELECT stream, state, backfilled_rows, (SELECT count(*) FROM pyramid_outbox) FROM pyramid_captures()"),
+                         [("item", "needs repair", 1000, 1000)])
+        self.assert_state(pusher, "needs repair", "loaded from a dump")
+        self.session.execute("UPDATE item SET n = 0 WHERE id = 1500")
+        self.assertEqual(len(pusher.finish()), 1001)
 
         self.session.execute(f"TRUNCATE item, {OUTBOX_TABLES}")
         self.session.execute("INSERT INTO item VALUES (2, 2)")
@@ -320,7 +360,7 @@ class Steps(CaptureSql):
 
 
 class Moves(CaptureSql):
-    def test_backfill_continues_after_an_upgrade_and_a_move(self):
+    def test_upgrade_needs_no_repair_and_a_move_repeats_nothing(self):
         pusher = self.capture("item", rows="INSERT INTO item SELECT i, i FROM generate_series(1, 2500) AS i")
         pusher.step()
         pusher.send()
@@ -336,5 +376,5 @@ class Moves(CaptureSql):
         moved.query("UPDATE item SET n = -1 WHERE id = 1")
         pusher.connection = self.enterContext(moved.connect())
         pusher.connection.execute("SELECT pyramid_outbox_hold('item'); UPDATE pyramid_outbox_settings SET is_new_copy = false")
-        self.assertEqual(numbers(pusher), dict(moved.query("SELECT id::text, n FROM item")))
-        self.assertEqual(len(pusher.records()), 2503)
+        self.assertEqual(numbers(pusher), dict(moved.query("SELECT id::text, n FROM item WHERE id <= 1000 OR id = 2000")))
+        self.assertEqual((len(pusher.records()), pusher.state()), (1003, "needs repair"))

@@ -21,9 +21,11 @@ STABLE LANGUAGE plpgsql AS $$
 DECLARE
     source CONSTANT regclass := @schema@.pyramid_outbox_capture_source(stream_name);
     key_text CONSTANT text := @schema@.pyramid_outbox_capture_expression(stream_name, '_key');
+    -- The planner does not inline pyramid_outbox_capture_bytes around a large expression.
+    to_bytes CONSTANT text := CASE getdatabaseencoding() WHEN 'UTF8' THEN 'convert_to(@text@, ''UTF8'')' ELSE '@schema@.pyramid_outbox_capture_convert(@text@)' END;
     selection CONSTANT text := concat(
-        '(SELECT convert_to(', key_text, ', ''UTF8''), convert_to(', @schema@.pyramid_outbox_capture_expression(stream_name, '_value'),
-        ', ''UTF8'') FROM ', member, ' AS pyramid_row WHERE '
+        '(SELECT ', replace(to_bytes, '@text@', key_text), ', ', replace(to_bytes, '@text@', @schema@.pyramid_outbox_capture_expression(stream_name, '_value')),
+        ' FROM ', member, ' AS pyramid_row WHERE '
     );
     part record;
     parsed text;

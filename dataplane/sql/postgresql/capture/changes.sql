@@ -1,11 +1,26 @@
 -- What runs in the transactions that change a captured table.
 
+-- Returns a text in UTF-8, or the byte 255 if UTF-8 cannot hold it. Only a database with another encoding needs this.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_convert(content text) RETURNS bytea STABLE LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN convert_to(content, 'UTF8');
+EXCEPTION WHEN character_not_in_repertoire OR untranslatable_character THEN
+    RETURN decode('ff', 'hex');
+END $$;
+
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_bytes(content text) RETURNS bytea STABLE LANGUAGE sql AS $$
+    SELECT CASE WHEN getdatabaseencoding() = 'UTF8' THEN convert_to(content, 'UTF8') ELSE @schema@.pyramid_outbox_capture_convert(content) END
+$$;
+
 -- Returns why no record can hold a row, or NULL. The value's limit leaves room for the header.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_misfit(key bytea, value bytea) RETURNS text STABLE LANGUAGE sql AS $$
     SELECT CASE
+        WHEN key = decode('ff', 'hex') THEN 'the key of a row has a byte that is no character. Correct that key'
         WHEN length(key) NOT BETWEEN 1 AND 2048 THEN
             concat('the key of a row has ', length(key), ' bytes, but a record needs 1 to 2048. Change the key that starts with ',
                 quote_literal(left(convert_from(key, 'UTF8'), 50)))
+        WHEN value = decode('ff', 'hex') THEN
+            concat('the row with the key ', quote_literal(convert_from(key, 'UTF8')), ' has a byte that is no character. Correct that text')
         WHEN length(value) > 999000 THEN
             concat('the row with the key ', quote_literal(convert_from(key, 'UTF8')), ' has ', length(value),
                 ' bytes as JSON, but the limit is 999000. Shorten the row, or call pyramid_capture without the large column')
@@ -38,8 +53,8 @@ END $$;
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_publish(stream_name text, key_text text, content text, operation text)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
-    key_bytes CONSTANT bytea := convert_to(key_text, 'UTF8');
-    value_bytes CONSTANT bytea := convert_to(content, 'UTF8');
+    key_bytes CONSTANT bytea := @schema@.pyramid_outbox_capture_bytes(key_text);
+    value_bytes CONSTANT bytea := @schema@.pyramid_outbox_capture_bytes(content);
     misfit CONSTANT text := @schema@.pyramid_outbox_capture_misfit(key_bytes, value_bytes);
     own_headers CONSTANT jsonb := CASE WHEN content <> '' THEN jsonb_build_object('capture-op', operation) END;
     saved bigint;
@@ -71,6 +86,8 @@ $$;
 -- reach only one shard of a consumer.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_truncate(stream_name text, member regclass, trigger_name name) RETURNS void
 LANGUAGE plpgsql AS $$
+DECLARE
+    has_published CONSTANT boolean := coalesce(current_setting('pyramid.new_mark', true), '') <> '';
 BEGIN
     -- The statement empties the outbox too, as between tests, and would destroy the events.
     IF (
@@ -86,6 +103,13 @@ BEGIN
         EXECUTE 'SELECT count(@schema@.pyramid_outbox_capture_publish($1, ' || @schema@.pyramid_outbox_capture_expression(stream_name, '_key')
             || ', ''''::text, NULL::text)) FROM ' || member || ' AS pyramid_row WHERE tableoid = $2 OR tableoid <> ALL ($3)'
         USING stream_name, member::oid, ARRAY(SELECT tgrelid FROM pg_trigger WHERE tgname = trigger_name);
+        -- A test may truncate the outbox next, which PostgreSQL refuses while events are deferred. The table's lock
+        -- already orders these rows, unlike rows that the transaction has published before.
+        IF NOT has_published AND EXISTS (SELECT FROM pg_trigger WHERE tgrelid = '@schema@.pyramid_outbox'::regclass AND tgname = 'pyramid_outbox_order') THEN
+            SET CONSTRAINTS @schema@.pyramid_outbox_order IMMEDIATE;
+            SET CONSTRAINTS @schema@.pyramid_outbox_order DEFERRED;
+            PERFORM set_config('pyramid.new_mark', '', true);
+        END IF;
     END IF;
 END $$;
 
@@ -107,6 +131,7 @@ DECLARE
     old_key text;
     new_key text;
     content text;
+    is_current boolean;
     ignored boolean;
 BEGIN
     -- A move by logical replication, whose workers run no query, copies the outbox too.
@@ -159,7 +184,11 @@ BEGIN
     -- A version without xmax is current. A needless lookup would make serializable inserts conflict.
     IF new_key IS NOT NULL THEN
         IF NEW.xmax <> 0 THEN
-            IF @schema@.pyramid_outbox_capture_can_read(@schema@.@capture@_table()) THEN
+            -- An upsert sets xmax too. Unlike the index, a version's own place has no predicate lock.
+            IF current_setting('transaction_isolation') = 'serializable' AND @schema@.pyramid_outbox_capture_can_read(TG_RELID::regclass) THEN
+                EXECUTE 'SELECT true FROM ONLY ' || TG_RELID::regclass || ' WHERE ctid = $1' INTO is_current USING NEW.ctid;
+            END IF;
+            IF is_current IS NULL AND @schema@.pyramid_outbox_capture_can_read(@schema@.@capture@_table()) THEN
                 SELECT current INTO content FROM @schema@.@capture@_find(NEW, new_key) AS current;
             END IF;
         END IF;

@@ -44,7 +44,9 @@ BEGIN
         FROM pg_attribute LEFT JOIN @schema@.pyramid_outbox_capture_key(source) ON number = attnum, pg_type
         WHERE attrelid = source AND (attname = ANY (columns) OR number IS NOT NULL)
             AND pg_type.oid = ANY (@schema@.pyramid_outbox_capture_types(source, ARRAY[attnum]))
-            AND (attgenerated = 'v' OR typtype = 'c' OR number IS NOT NULL AND (typcategory = 'A' OR pg_type.oid = 'jsonb'::regtype))
+            AND (attgenerated = 'v' OR typtype = 'c' OR number IS NOT NULL AND (
+                typcategory = 'A' OR EXISTS (SELECT FROM pg_cast WHERE castsource = pg_type.oid AND casttarget = 'json'::regtype)
+            ))
         LIMIT 1
     ));
 END $$;
@@ -147,7 +149,9 @@ BEGIN
         EXECUTE 'LOCK TABLE ' || source || CASE WHEN old.state IS NULL THEN ' IN SHARE ROW EXCLUSIVE MODE' ELSE '' END;
     END LOOP;
 
-    PERFORM @schema@.pyramid_outbox_capture_diverge(stream_name) WHERE old.state IN ('broken', 'needs repair');
+    PERFORM @schema@.pyramid_outbox_capture_diverge(stream_name) WHERE old.state IN ('broken', 'needs repair')
+        -- The table may still have a person who is erased from the stream.
+        OR EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name AND erasures IS NOT NULL);
     PERFORM @schema@.pyramid_outbox_capture_drop(stream_name);
     PERFORM @schema@.pyramid_outbox_capture_create(source, stream_name, names);
     PERFORM @schema@.pyramid_outbox_capture_rewind(stream_name);

@@ -175,18 +175,18 @@ BEGIN
 
     types := @schema@.pyramid_outbox_capture_types(source, @schema@.pyramid_outbox_capture_fields(stream_name, '_value'));
     labels := ARRAY(SELECT oid || ':' || enumlabel FROM pg_enum WHERE enumtypid = ANY (types) ORDER BY oid);
-    triggers := ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (members) AND tgname = row_trigger ORDER BY tgrelid <> source, oid);
+    triggers := source::oid || ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (members) AND tgname = row_trigger ORDER BY tgrelid <> source, oid)
+        || (SELECT oid FROM pg_constraint WHERE conrelid = source AND contype = 'p');
     problem := CASE
-        -- A partition that is attached again gets a new trigger.
-        WHEN NOT chain.capture_tables <@ leaves OR chain.capture_triggers[1] = triggers[1] AND NOT chain.capture_triggers <@ triggers
-            THEN 'a partition was dropped or detached'
-        -- A dump changes the ids of the values too.
-        WHEN NOT chain.capture_labels <@ labels AND (chain.capture_triggers[1] = triggers[1] OR EXISTS (
-            SELECT regexp_replace(unnest(chain.capture_labels), '^[0-9]+', '') EXCEPT ALL SELECT regexp_replace(unnest(labels), '^[0-9]+', '')
-        )) THEN 'a value of an enum was renamed'
+        -- A dump creates the triggers last, and gives the table a new id. pg_upgrade changes only the ids of triggers.
+        WHEN chain.capture_triggers[1] <> triggers[1] THEN 'the table was loaded from a dump, and may have been written before its triggers'
+        -- A partition that is attached again gets a new trigger, and a primary key that is added again a new id.
+        WHEN NOT chain.capture_tables <@ leaves OR chain.capture_triggers[2] = triggers[2] AND NOT chain.capture_triggers <@ triggers
+            THEN 'a partition was dropped or detached, or the primary key was dropped'
+        WHEN NOT chain.capture_labels <@ labels THEN 'a value of an enum was renamed'
         -- A table keeps its first file until it is truncated or rewritten.
         WHEN EXISTS (SELECT FROM pg_class WHERE oid = ANY (unguarded) AND relfilenode NOT IN (0, oid)) THEN 'a new partition may have been truncated'
-        WHEN chain.diverged_at IS NOT NULL THEN 'the database has lost commits, may have erased persons, or has changes that were not captured'
+        WHEN chain.diverged_at IS NOT NULL THEN 'the database has lost commits, was restored or may have erased persons, or some changes were not captured or not sent'
     END;
     IF problem IS NOT NULL THEN
         state := 'needs repair';

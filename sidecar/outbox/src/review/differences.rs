@@ -69,6 +69,8 @@ struct KeyHistory {
     row: Option<u128>,
     last_record: Option<Version>,
     has_record_of_row: bool,
+    /// Whether the key has got a record during the comparison, which is then its current state.
+    is_live: bool,
 }
 
 impl KeyHistory {
@@ -78,7 +80,7 @@ impl KeyHistory {
         // An erasure leaves the deletion event, and a trim can remove every other trace of it.
         let may_be_erased = gaps.has_erased_records || (gaps.is_trimmed && is_deleted);
         match self.row {
-            row if row == last_value => None,
+            row if row == last_value || self.is_live => None,
             None => Some(Difference::Deleted),
             // Content that the stream still has is not erased.
             Some(_) if may_be_erased && !self.has_record_of_row => Some(Difference::MaybeErased),
@@ -124,7 +126,13 @@ impl Comparison {
             .push(Version(id_of(key), age, value_id, place));
     }
 
-    pub(super) fn finish(mut self, gaps: Gaps, version: String) -> io::Result<Differences> {
+    /// The records from `live_offset` on were published during the comparison.
+    pub(super) fn finish(
+        mut self,
+        gaps: Gaps,
+        live_offset: u64,
+        version: String,
+    ) -> io::Result<Differences> {
         if let Some(error) = self.error {
             return Err(error);
         }
@@ -145,11 +153,13 @@ impl Comparison {
                 row: None,
                 last_record: None,
                 has_record_of_row: false,
+                is_live: false,
             });
             if age == 0 {
                 history.row = value_id;
             } else {
                 history.last_record.get_or_insert(version);
+                history.is_live |= ROW_OFFSET - age >= live_offset;
                 history.has_record_of_row |= value_id == history.row;
             }
         }
@@ -205,7 +215,9 @@ mod tests {
     #[test]
     fn only_content_that_the_stream_lacks_may_be_erased() {
         // The table's row, the key's records, and the result in a whole, a trimmed and an erased stream.
-        let cases: [(Option<&str>, &[&str], _); 8] = [
+        let cases: [(Option<&str>, &[&str], _); 9] = [
+            // The third record is from during the comparison.
+            (Some("b"), &["a", "b", "c"], [None; 3]),
             (Some("a"), &["b", "a"], [None; 3]),
             (None, &["a", ""], [None; 3]),
             (None, &["", "a"], [Some(Deleted); 3]),
@@ -235,7 +247,7 @@ mod tests {
                 has_erased_records: stream == 2,
                 has_other_records: false,
             };
-            let mut differences = comparison.finish(gaps, String::new()).unwrap();
+            let mut differences = comparison.finish(gaps, 2, String::new()).unwrap();
             for difference in [Changed, Deleted, MaybeErased] {
                 let expected: Vec<_> = (0..cases.len())
                     .filter(|it| cases[*it].2[stream] == Some(difference))

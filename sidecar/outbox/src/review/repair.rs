@@ -32,6 +32,7 @@ impl Review<'_> {
         self.flush().await?;
         let capture = self.capture_version().await?;
         let stream = self.stream;
+        let live_offset = get_stream(stream.route).await?.next_offset;
         let mut comparison = Comparison::new()?;
         let total = Some(capture.estimated_rows).filter(|it| *it > 0);
         stream.progress.start("reading the table", total);
@@ -72,7 +73,7 @@ impl Review<'_> {
             }
         });
         reading.await?;
-        Ok(comparison.finish(gaps, capture.version)?)
+        Ok(comparison.finish(gaps, live_offset, capture.version)?)
     }
 
     /// Publishes the keys that differ, and waits until the stream has them. Returns whether that has

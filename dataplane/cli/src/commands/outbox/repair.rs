@@ -84,6 +84,12 @@ async fn repair(
     steps.clear();
     let mut differences = compared.map_err(explain)?;
     print_differences(output, database, &mut differences)?;
+    if differences.may_lack_keys {
+        print_notice(&format!(
+            "warning: {stream} is trimmed, or has records of another database; consumers keep the \
+             keys that only those records had, even if the table lacks them"
+        ));
+    }
     let erased = differences.count(Difference::MaybeErased);
     let held = if args.include_erased { 0 } else { erased };
     let all =
@@ -101,12 +107,6 @@ async fn repair(
     let repaired = Box::pin(review.repair(&mut differences, args.include_erased)).await;
     steps.clear();
     let is_complete = repaired.map_err(explain)?;
-    if differences.may_lack_keys {
-        print_notice(&format!(
-            "warning: {stream} is trimmed, or has records of another database; consumers keep the \
-             keys that only those records had, even if the table lacks them"
-        ));
-    }
     let text = match is_complete && !differences.may_lack_keys {
         true => format!("Published {records}. The stream agrees with the table."),
         false => format!("Published {records}."),
