@@ -102,7 +102,7 @@ impl<'a> Billing<'a> {
         for objects in [&login.to_string(), &authority.to_string(), OBJECTS] {
             shop.apply(objects).await?;
         }
-        shop.wait_ready(&["streams.pyramid.dev", "subscriptions.pyramid.dev", "--all"])
+        shop.wait_ready(&["streams.pyramid.dev,subscriptions.pyramid.dev", "--all"])
             .await?;
         shop.apply(&deployment).await?;
         shop.wait(&["--for=condition=Available", "deployment/billing"])
