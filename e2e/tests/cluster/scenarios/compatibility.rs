@@ -33,6 +33,8 @@ use crate::quickstart::shell_blocks;
 
 /// The time after which a phase fails. The longest one replaces three replicas.
 const PHASE_TIME_MAX: Duration = Duration::from_secs(300);
+/// The ending of a chunk's name at feature level 1.
+const LEVEL_1_CHUNK_SUFFIX: &str = ".pyc";
 /// The orders per second.
 const RATE: u64 = 40;
 
@@ -89,6 +91,7 @@ pub(super) async fn upgrade_from(cluster: &Cluster, revision: &Path) -> anyhow::
     let phases = [
         ("load on the revision", check_load(level).boxed_local()),
         ("export with the revision's CLI", export.boxed_local()),
+        ("upgrade the SQL", mailer.upgrade_sql().boxed_local()),
         ("upgrade", trial.upgrade("").boxed_local()),
         ("rotate the key", rotate.boxed_local()),
         ("load after the upgrade", check_load(level).boxed_local()),
@@ -456,7 +459,12 @@ impl<'a> UpgradeTrial<'a> {
     /// level, and that the applications have not been disturbed since the last check.
     async fn check_load(&self, level: u32) -> anyhow::Result<()> {
         // The first chunk may have been built before this phase.
-        wait_for_uploads(self.cluster, CHUNK_SUFFIX, 2).await?;
+        let suffix = if level == 1 {
+            LEVEL_1_CHUNK_SUFFIX
+        } else {
+            CHUNK_SUFFIX
+        };
+        wait_for_uploads(self.cluster, suffix, 2).await?;
         self.shop.wait_more_orders(RATE).await?;
         let now = self.feature_level().await?;
         ensure!(

@@ -131,10 +131,16 @@ impl<'a> Database<'a> {
                 namespace: shop.namespace,
             },
         };
-        let print_sql = format!("'{}' sql postgresql", cli.display());
-        let migration = shop.cluster.shell(&print_sql).await?;
-        database.run_script(&(migration + schema)).await?;
+        database.migrate(cli).await?;
+        database.run_script(schema).await?;
         Ok(database)
+    }
+
+    /// Applies the migration that `cli` prints.
+    pub(super) async fn migrate(&self, cli: &Path) -> anyhow::Result<()> {
+        let print_sql = format!("'{}' sql postgresql", cli.display());
+        let migration = self.shop.cluster.shell(&print_sql).await?;
+        self.run_script(&migration).await
     }
 
     /// Returns a connection string that also works in a connected cluster.
@@ -192,7 +198,7 @@ impl<'a> Database<'a> {
     }
 
     /// Runs statements that may be too long for an argument, as the migration is.
-    pub(super) async fn run_script(&self, sql: &str) -> anyhow::Result<()> {
+    async fn run_script(&self, sql: &str) -> anyhow::Result<()> {
         let psql = "set -- /usr/lib/postgresql/*/bin/psql; \
                     exec \"$1\" -Xq1 -v ON_ERROR_STOP=1 -h 127.0.0.1 -U orders -f - postgres";
         let namespace = format!("--namespace={}", self.shop.namespace);

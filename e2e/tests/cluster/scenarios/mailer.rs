@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::ensure;
-use pyramid_e2e::process::DEADLINE;
+use pyramid_e2e::process::{DEADLINE, program};
 use serde_json::json;
 
 use super::host_programs::{Database, HostPrograms};
@@ -120,6 +120,11 @@ impl<'a> Mailer<'a> {
         let wrong = self.database.query(COUNT_WRONG_ORDERS).await?;
         ensure!(wrong == "0", "{wrong} orders are doubled or out of order");
         Ok(())
+    }
+
+    /// Applies the checkout's migration while the application and its old pusher run.
+    pub(super) async fn upgrade_sql(&self) -> anyhow::Result<()> {
+        self.database.migrate(&program("pyramid")?).await
     }
 
     /// Restarts the Pods. Their new pushers must continue from the old ones' tables and positions.
