@@ -231,6 +231,20 @@ class Definitions(CaptureSql):
                 self.session.execute(f"SELECT {restart}")
                 self.assertEqual(self.session.execute("SELECT state FROM pyramid_captures()").fetchone(), ("needs repair",), restart)
 
+    def test_change_that_is_over_before_a_poll_needs_a_repair(self):
+        pusher = self.capture("item", "(id int PRIMARY KEY, n int GENERATED ALWAYS AS (id + 1) STORED)", "INSERT INTO item VALUES (1)")
+        pusher.finish()
+        trigger = self.db.value("SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = 'item'::regclass")
+        for harmless in ["ALTER TABLE item RENAME n TO m", "VACUUM (FULL, FREEZE) item, pg_trigger", "REINDEX TABLE CONCURRENTLY item"]:
+            self.session.execute(harmless)
+        self.assert_state(pusher, "live")
+        changes = [f"DISABLE TRIGGER {trigger}, ENABLE ALWAYS TRIGGER {trigger}"]
+        changes += ["ALTER m SET EXPRESSION AS (id + 2)"] * (self.session.info.server_version >= 170000)
+        for change in changes:
+            with self.session.transaction(force_rollback=True):
+                self.session.execute(f"ALTER TABLE item {change}")
+                self.assertEqual(self.session.execute("SELECT state FROM pyramid_captures()").fetchone(), ("needs repair",), change)
+
     def test_key_of_a_domain_without_null(self):
         self.session.execute("CREATE DOMAIN base AS char(2) NOT NULL; CREATE DOMAIN code AS base")
         pusher = self.capture("item", "(id code PRIMARY KEY, n int)", "INSERT INTO item VALUES ('de', 1), ('fr', 2)")

@@ -136,6 +136,7 @@ DECLARE
     truncate_trigger CONSTANT name := row_trigger || '_truncate';
     chain @schema@.pyramid_outbox_streams;
     members regclass[];
+    fields smallint[];
     types oid[];
     is_enabled boolean;
 BEGIN
@@ -173,16 +174,23 @@ BEGIN
         RETURN;
     END IF;
 
-    types := @schema@.pyramid_outbox_capture_types(source, @schema@.pyramid_outbox_capture_fields(stream_name, '_value'));
+    fields := @schema@.pyramid_outbox_capture_fields(stream_name, '_value');
+    types := @schema@.pyramid_outbox_capture_types(source, fields);
     labels := ARRAY(SELECT oid || ':' || enumlabel FROM pg_enum WHERE enumtypid = ANY (types) ORDER BY oid);
     triggers := source::oid || ARRAY(SELECT oid FROM pg_trigger WHERE tgrelid = ANY (members) AND tgname = row_trigger ORDER BY tgrelid <> source, oid)
-        || (SELECT oid FROM pg_constraint WHERE conrelid = source AND contype = 'p');
+        || (SELECT oid FROM pg_constraint WHERE conrelid = source AND contype = 'p')
+        -- A trigger that is disabled and enabled again has a new version, and a generated column's new expression a new id.
+        || ARRAY(SELECT xmin::text::oid FROM pg_trigger WHERE tgrelid = ANY (members) AND tgname = row_trigger ORDER BY oid)
+        || ARRAY(
+            SELECT pg_attrdef.oid FROM pg_attrdef JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
+            WHERE adrelid = source AND attgenerated = 's' AND attnum = ANY (fields) ORDER BY 1
+        );
     problem := CASE
         -- A dump creates the triggers last, and gives the table a new id. pg_upgrade changes only the ids of triggers.
         WHEN chain.capture_triggers[1] <> triggers[1] THEN 'the table was loaded from a dump, and may have been written before its triggers'
         -- A partition that is attached again gets a new trigger, and a primary key that is added again a new id.
         WHEN NOT chain.capture_tables <@ leaves OR chain.capture_triggers[2] = triggers[2] AND NOT chain.capture_triggers <@ triggers
-            THEN 'a partition was dropped or detached, or the primary key was dropped'
+            THEN 'a partition was dropped or detached, the primary key was dropped, a trigger was disabled, or a column''s expression has changed'
         WHEN NOT chain.capture_labels <@ labels THEN 'a value of an enum was renamed'
         -- A table keeps its first file until it is truncated or rewritten.
         WHEN EXISTS (SELECT FROM pg_class WHERE oid = ANY (unguarded) AND relfilenode NOT IN (0, oid)) THEN 'a new partition may have been truncated'

@@ -115,7 +115,7 @@ PERFORM @schema@.pyramid_create_table('pyramid_outbox_streams', $table$(
     -- The tables that hold the rows of the stream's capture, in the order of their backfill, and the values of its enums.
     capture_tables regclass[],
     capture_labels text[],
-    -- The id of the captured table, of its row trigger, of its partitions' row triggers, and of its primary key.
+    -- The id of the captured table, that of its row trigger, and further ids that must last. See pyramid_outbox_capture_state.
     capture_triggers oid[],
     -- The backfill has finished this many tables, and has published the next one up to backfill_key.
     backfilled_tables integer NOT NULL DEFAULT 0,
