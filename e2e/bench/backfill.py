@@ -74,7 +74,7 @@ def capture_with_pyramid(system: PyramidOutbox, share: str, table: str) -> Itera
 @contextmanager
 def capture_with_debezium(system: Debezium, table: str) -> Iterator[Capture]:
     source, name = system.source, f"{table}_{time.monotonic_ns()}"
-    source.query("CREATE TABLE IF NOT EXISTS signals (id text PRIMARY KEY, type text NOT NULL, data text)")
+    source.query("SET client_min_messages = warning; CREATE TABLE IF NOT EXISTS signals (id text PRIMARY KEY, type text NOT NULL, data text)")
     converters = {f"{part}.converter{setting}": value for part in ("key", "value")
                   for setting, value in (("", "org.apache.kafka.connect.json.JsonConverter"), (".schemas.enable", "false"))}
     topic = {f"topic.creation.default.{setting}": value
