@@ -208,9 +208,8 @@ class Repairs(PusherTest):
         # The backup has the person, and a backfill that has not reached the person yet.
         self.db.run_script(f"{backup}; UPDATE public.pyramid_outbox_settings SET backfill_share = 1")
         pusher = self.start_pusher()
-        self.until("the pusher needs a person", lambda: pusher.metrics().get("error") in ["REVIEW_NEEDED", "REPAIR_NEEDED"])
-        if pusher.metrics()["error"] == "REVIEW_NEEDED":
-            self.review()
+        self.until("the stream asks for a review", lambda: "REVIEW_NEEDED" in self.pyramid("stream", "info", "orders"))
+        self.review()
         self.assertIn("pyramid outbox repair orders", pusher.wait_remedy("REPAIR_NEEDED", "repair"))
         self.db.query("DELETE FROM pyramid_outbox_lost")
         self.assertEqual(self.repair(3, "--dry-run"), (2, 1, ["17"]))
