@@ -54,6 +54,11 @@ FAULTS = {
     "waiting changes follow the step": [("@@.pyramid_outbox_take(stream_name, page.waiting)", "'{}'::uuid[]")],
     "waiting changes are from a later snapshot": [
         ("take(stream_name, page.waiting)", "take(stream_name, ARRAY(SELECT mark FROM @@.pyramid_outbox_waiting(stream_name, 0, 1000) ORDER BY id))")],
+    "a step passes the changes that do not fit its batch": [("ORDER BY id, mark LIMIT rows_max);\nkeys", "ORDER BY id, mark LIMIT 1);\nkeys")],
+    "the step locks the table after its snapshot": [
+        ("EXECUTE 'LOCK TABLE ONLY ' || member || ' IN ACCESS SHARE MODE';", "NULL;"),
+        ("EXECUTE 'LOCK TABLE ' || member || ' IN ACCESS SHARE MODE';", ""),
+        ("PERFORM public.gate(1); ", ""), ("keys := '{}';\ncontents", "PERFORM public.gate(1); keys := '{}';\ncontents")],
     "the trigger trusts NEW": [("IF NEW.xmax <> 0 THEN", "IF false THEN")],
     "the trigger trusts OLD": [("IF NOT EXISTS (SELECT FROM @@.@capture@_find(OLD, old_key)) THEN", "IF true THEN")],
     "the trigger trusts an old snapshot": [(" AND age(pyramid_row.xmin) <= 0", "")],
@@ -137,6 +142,10 @@ class Run:
             table = self.random.choice(["item", "low", "high"]) if self.is_partitioned else "item"
             self.owner.execute(f"TRUNCATE {table}; INSERT INTO item (id, cents) SELECT generate_series(1, {KEYS}, 2), 0 ON CONFLICT DO NOTHING")
 
+    def rewrite(self):
+        with suppress(psycopg.errors.LockNotAvailable):
+            self.owner.execute("ALTER TABLE item ALTER secret TYPE int USING secret + 1")
+
     def advance_step(self):
         """Starts a step, or lets it continue to its next gate or its end."""
         connection = self.stepper.pgconn
@@ -178,7 +187,8 @@ class Run:
         del self.pusher.batches[self.random.randint(0, len(self.pusher.batches)):]
 
     def find_faults(self):
-        weights = {self.write: 50, self.advance_step: 22, self.send: 14, self.archive: 5, self.use_old_snapshot: 4, self.recover: 1, self.truncate: 1}
+        weights = {self.write: 50, self.advance_step: 22, self.send: 14, self.archive: 5, self.use_old_snapshot: 4, self.rewrite: 2,
+                   self.recover: 1, self.truncate: 1}
         for action in self.random.choices(list(weights), list(weights.values()), k=ACTIONS_PER_SEED):
             action()
         while self.gate:

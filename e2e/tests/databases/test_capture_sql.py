@@ -336,6 +336,17 @@ class Steps(CaptureSql):
         pusher.archive()
         self.assertEqual(self.db.query("SELECT headers ->> 'capture-op', count(*) FROM pyramid_outbox GROUP BY 1"), [("update", 2100)])
 
+    def test_deletion_event_of_a_repair_survives_a_recovery(self):
+        pusher = self.capture("item", rows="INSERT INTO item VALUES (1, 1)")
+        pusher.finish()
+        batch_count = len(pusher.batches)
+        self.session.execute(f"""SELECT {pusher.call("backfill", "'{1,2}'")}""")
+        pusher.finish()
+        pusher.archive()
+        del pusher.batches[batch_count:]
+        pusher.finish()
+        self.assertIn(("2", ""), pusher.records())
+
     def test_backfill_waits_while_the_writer_cannot_archive(self):
         pusher = self.capture("item", rows="INSERT INTO item VALUES (1, 1)")
         pusher.finish()
