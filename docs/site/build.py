@@ -17,8 +17,8 @@ HERE = Path(__file__).resolve().parent
 DOCS = HERE.parent
 ROOT = DOCS.parent
 SUMMARY = DOCS / "SUMMARY.md"
-# The pages for contributors are not part of the site, so links to them point to the repository.
-CONTRIBUTOR_DIRS = (DOCS / "internals", DOCS / "decisions")
+# The examples and the pages for contributors are not part of the site, so links to them point to the repository.
+REPOSITORY_DIRS = {DOCS / "decisions", DOCS / "examples", DOCS / "internals"}
 # The linked files that are published with the pages.
 ASSETS = re.compile(r"docs/(images/.+\.(svg|png)|openapi\.yaml)")
 
@@ -123,7 +123,7 @@ def main():
 
     files = source_files()
     markdown = [file for file in files if file.suffix == ".md"]
-    pages = {file for file in markdown if file.is_relative_to(DOCS) and file.parent not in CONTRIBUTOR_DIRS} - {SUMMARY}
+    pages = {file for file in markdown if file.is_relative_to(DOCS) and REPOSITORY_DIRS.isdisjoint(file.parents)} - {SUMMARY}
     results = [
         all_pages_are_listed(pages),
         links_are_valid("the Markdown files, as GitHub shows them", markdown),
