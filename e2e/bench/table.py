@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Publishes a run of `make bench` in the performance page.
+"""Publishes a run of `make bench` in the performance page and the page of measurements.
 
 The rows between two databases are kept in databases.json, and all other rows in results.json. A run replaces each
 of these two files whose rows it has measured.
@@ -20,7 +20,7 @@ from rows import BASELINE, GROUPS, OURS, ROWS, RUN_COUNT, RUNS, values_of
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "e2e/bench/results.json"
 DATABASE_RESULTS = ROOT / "e2e/bench/databases.json"
-PAGE = ROOT / "docs/reference/performance.md"
+PAGES = (ROOT / "docs/reference/performance.md", ROOT / "docs/internals/measurements.md")
 CHART = ROOT / "docs/images/performance.svg"
 DATABASE_COLUMNS = {"outbox-grpc": "Pyramid's outbox, gRPC", "outbox-http": "Pyramid's outbox, HTTP",
                     "debezium-synced": "Debezium, tuned, synced", "debezium-tuned": "Debezium, tuned",
@@ -29,7 +29,7 @@ COLUMNS = {OURS: "Measured", **DATABASE_COLUMNS, "grpc": "Pyramid, gRPC", "http"
            "nats-synced": "NATS, synced", "kafka-default": "Kafka, default", "nats-default": "NATS, default",
            BASELINE: "Baseline", "baseline-grpc": "Baseline, gRPC", "baseline-http": "Baseline, HTTP",
            "baseline-outbox-grpc": "Baseline's outbox, gRPC", "baseline-outbox-http": "Baseline's outbox, HTTP"}
-# The page describes one commit, so the baseline is only in the JSON files.
+# The pages describe one commit, so the baseline is only in the JSON files.
 PUBLISHED = [it for it in COLUMNS if not it.startswith(BASELINE)]
 # The summary of the comparison has these figures of its rows.
 SUMMARY = [("one", "p50"), ("fixed-200", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p50"]), ("fixed-3000", DELIVERED["p99"]),
@@ -116,12 +116,12 @@ def files(databases, others):
     results = {key: databases[key] | others[key] for key in ("rows", "warm_up")}
     parts = {group: table(results, rows, PUBLISHED) for group, rows in GROUPS.items()}
     parts |= {"summary": summary(results), "databases-machine": machine(databases), "machine": machine(others), "warm-up": warm_up(results)}
-    page = re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts.pop(it[2])}\n\n{it[3]}",
-                  PAGE.read_text(encoding="utf-8"))
+    pages = {path: re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts.pop(it[2])}\n\n{it[3]}",
+                          path.read_text(encoding="utf-8")) for path in PAGES}
     if parts:
-        sys.exit(f"{PAGE} has no place for {' and '.join(parts)}; add `<!-- bench: NAME -->` and `<!-- end -->`")
+        sys.exit(f"no page has a place for {' and '.join(parts)}; add `<!-- bench: NAME -->` and `<!-- end -->` to {PAGES[-1]}")
     stored = {DATABASE_RESULTS: databases, RESULTS: others}
-    return {PAGE: page, CHART: chart(results)} | {path: json.dumps(it, indent=1, ensure_ascii=False) + "\n" for path, it in stored.items()}
+    return pages | {CHART: chart(results)} | {path: json.dumps(it, indent=1, ensure_ascii=False) + "\n" for path, it in stored.items()}
 
 
 def read(path):
