@@ -77,6 +77,7 @@ lint: tools docs lint-scripts build $(PYTHON) ## before you push: run the linter
 	@! grep -n 'uses: [^.]' .github/workflows/*.yml | grep -Ev '@[0-9a-f]{40} ' || \
 		{ echo "pin these actions to a commit, with its tag in a comment" >&2; exit 1; }
 	.tools/shellcheck .ci/run e2e/tools/*.sh e2e/tools/*/*.sh e2e/tools/cluster/kind-stand-ins/* docs/start/*.sh \
+		docs/examples/two-services/*.sh \
 		e2e/tests/cluster/scenarios/*.sh
 	.tools/cargo-deny --locked check --deny warnings bans licenses sources
 	$(CARGO) fmt --all --check

@@ -9,7 +9,9 @@ on:
       - .github/workflows/quickstart.yml
       - Dockerfile
       - docs/examples/evaluation-s3/**
-      - docs/examples/kubernetes/**
+      - docs/examples/recipes/projection.*
+      - docs/examples/recipes/requirements.txt
+      - docs/examples/two-services/**
       - docs/start/kubernetes.md
       - docs/start/quickstart.sh
       - e2e/tools/cluster/kind-test.sh

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs Pyramid and the sample application on the kind cluster "pyramid", which it creates if needed.
+# Runs Pyramid and two sample services on the kind cluster "pyramid", which it creates if needed.
 # It can be run again at any time. See docs/start/kubernetes.md.
 # It must work with the bash 3.2 and the BSD tools of macOS.
 set -euo pipefail
@@ -12,7 +12,8 @@ plain_http=false
 version=$(sed -n 's/^appVersion: //p' helm/pyramid/Chart.yaml)
 
 cluster=pyramid
-examples=docs/examples/kubernetes
+examples=docs/examples/two-services
+recipes=docs/examples/recipes
 # The CLI stays here until it is complete and verified.
 partial=bin/partial
 timeout_seconds=600
@@ -32,11 +33,11 @@ check_prerequisites() {
     # Without an engine, some versions of Docker print 0 and succeed.
     memory_bytes=$(docker info --format '{{.MemTotal}}') || memory_bytes=0
     ((memory_bytes > 0)) || fail "Docker does not respond; start it, and check that \`docker info\` works without sudo"
+    docker buildx version >/dev/null ||
+        fail "Docker's plugin buildx is missing; install it from https://github.com/docker/buildx"
     if is_published; then
         require curl https://curl.se
     else
-        docker buildx version >/dev/null ||
-            fail "Docker's plugin buildx is missing; install it from https://github.com/docker/buildx"
         ((memory_bytes >= 6000000000)) ||
             fail "Docker has $((memory_bytes / 1000000)) MB of memory, which is too little to compile; give it 8 GB"
     fi
@@ -77,6 +78,11 @@ load_images() {
         build --target "$image" --load --tag "$registry/$image:$version"
         kind load docker-image --name "$cluster" "$registry/$image:$version"
     done
+}
+
+load_projector() {
+    docker buildx build --provenance=false --file $examples/Dockerfile --load --tag localhost/projector:1 $recipes
+    kind load docker-image --name "$cluster" localhost/projector:1
 }
 
 install_cli() {
@@ -138,33 +144,42 @@ install_pyramid() {
 
 shop() { kubectl --namespace shop "$@"; }
 
-deploy_application() {
+# Each service has a role and a database with its own name.
+psql() { shop exec --stdin statefulset/postgresql -- psql --quiet --set ON_ERROR_STOP=1 --username "$@"; }
+
+start_databases() {
+    local service
     ensure namespace shop
+    shop apply -f $examples/postgresql.yaml
+    shop rollout status statefulset/postgresql "$timeout"
+    for service in checkout projector; do
+        docker run --rm "$registry/pyramid:$version" sql postgresql | psql $service
+    done
+}
+
+deploy_services() {
     # A Pod that starts before its Stream is ready can wait a minute for its configuration.
-    shop apply -f $examples/stream.yaml -f $examples/subscription.yaml
+    shop apply -f $recipes/projection.yaml
     # By default, the records would outlive the namespace, and the next run would need an approval.
     shop patch pstr/orders --type merge --patch '{"spec": {"deletionPolicy": "Delete"}}'
     shop wait --for=condition=Ready pstr/orders psub/orders-projector "$timeout"
-    shop apply -f $examples/consumer.yaml -f $examples/producer.yaml -f $examples/job.yaml
-    shop rollout status deployment/orders-projector "$timeout"
-    shop rollout status deployment/orders-producer "$timeout"
-    shop wait --for=condition=Complete job/orders-append "$timeout"
+    shop apply -f $examples/checkout.yaml -f $examples/projector.yaml
+    shop rollout status deployment/checkout "$timeout"
+    shop rollout status deployment/projector "$timeout"
 }
 
-# The number of orders must rise, because the database may still have those of an earlier run.
+# The total must rise, because the database may still have the orders of an earlier run.
 wait_for_orders() {
-    local orders before='' pattern='"numbered":([0-9]+)' deadline=$((SECONDS + timeout_seconds))
+    local cents before='' deadline=$((SECONDS + timeout_seconds))
     while :; do
-        if orders=$(shop exec deployment/orders-projector --container orders -- \
-            /orders check --database /data/orders.db 2>&1) && [[ $orders =~ $pattern ]]; then
-            if [ -n "$before" ] && ((BASH_REMATCH[1] > before)); then break; fi
-            before=${BASH_REMATCH[1]}
+        cents=$(psql projector --no-align --tuples-only 2>&1 <<<'SELECT coalesce(sum(cents), 0) FROM totals') || true
+        if [[ $cents =~ ^[0-9]+$ ]]; then
+            if [ -n "$before" ] && ((cents > before)); then break; fi
+            before=$cents
         fi
-        ((SECONDS < deadline)) || fail "the consumer receives no orders from the producer: $orders"
+        ((SECONDS < deadline)) || fail "the projector receives no orders from the checkout; its total is: $cents"
         sleep 1
     done
-    echo "$orders"
-    [[ $orders == *'"gapless":true'* ]] || fail "the consumer's orders have a gap"
 }
 
 finish() {
@@ -195,19 +210,22 @@ step "3/7 Start the bucket"
 start_bucket
 mkdir -p $partial
 if is_published; then
-    step "4/7 Download the CLI"
+    step "4/7 Download the CLI, and build the image of a sample service"
     download_cli
 else
     step "4/7 Compile Pyramid: about 20 minutes on two slow cores the first time"
     load_images
     build_cli
 fi
+load_projector
 step "5/7 Install the operator and a Writer with three replicas"
 install_pyramid
-step "6/7 Deploy a stream, a consumer and two producers"
-deploy_application
-step "7/7 Wait for records in the consumer's database"
+step "6/7 Start PostgreSQL, and deploy two services"
+start_databases
+deploy_services
+step "7/7 Compare the totals in the two databases"
 wait_for_orders
+KUBECONFIG=$kubeconfig $examples/compare.sh "$timeout_seconds"
 
 step "Pyramid is delivering records"
 kind export kubeconfig --name "$cluster"

@@ -13,11 +13,10 @@ use crate::scenarios::replicas::ReplicatedWriter;
 use crate::scenarios::shop::Shop;
 
 const QUICKSTART_DOC: &str = include_str!("../../../docs/start/kubernetes.md");
+const COMPARE_SCRIPT: &str = "docs/examples/two-services/compare.sh";
 
-/// The number of orders that the Job appends.
-const JOB_ORDERS: u64 = 2;
-/// The minimum number of orders: those of the Job and some from the producer.
-const ORDERS_MIN: u64 = 50;
+/// The number of orders that the checkout stores before the leader is killed, and again afterwards.
+const ORDERS_MIN: u64 = 20;
 
 /// How long the Pods must stay up. The kubelet checks some limits only once a minute.
 const UPTIME_MIN: Duration = Duration::from_secs(300);
@@ -77,7 +76,7 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
         "export STAND_IN_CLI={} PATH=$PWD/e2e/tools/cluster/kind-stand-ins:$PATH",
         pyramid.display()
     );
-    let mut complete = None;
+    let mut comparisons = 0;
     // The page promises that the installation can be repeated after the removal.
     let again = shell_blocks(QUICKSTART_DOC)
         .into_iter()
@@ -96,12 +95,8 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
             cluster
                 .wait_for("install-check passes", DEADLINE, passes)
                 .await?;
-            // Every acknowledged order must be stored once and in sequence.
-            complete = Some(
-                ReplicatedWriter::default_in(cluster)
-                    .finish(&shop, JOB_ORDERS)
-                    .await?,
-            );
+            let output = cluster.shell(COMPARE_SCRIPT).await?;
+            ensure!(has_equal_totals(&output), "{output}");
         }
         let script = format!("{stand_ins}\n{lines}");
         let output = cluster
@@ -109,16 +104,42 @@ pub(crate) async fn commands_work_as_documented(cluster: &Cluster) -> anyhow::Re
             .await
             .with_context(|| format!("section {heading:?}"))?;
         log_line(&format!("## {heading}\n{output}"));
-        if heading == "Install" {
-            ensure!(
-                shop.orders().await? > 0,
-                "the installation has delivered no order"
-            );
-        }
+        comparisons += usize::from(has_equal_totals(&output));
     }
-    let orders = complete.context("the page has no Remove section")?;
-    ensure!(orders >= ORDERS_MIN, "only {orders} orders were delivered");
+    ensure!(
+        comparisons == 3,
+        "both installations and the failover must end with equal totals, but {comparisons} did"
+    );
     Ok(())
+}
+
+/// Returns whether the output of [`COMPARE_SCRIPT`] has the same totals for both databases.
+fn has_equal_totals(output: &str) -> bool {
+    let totals = |service| {
+        let mut lines = output.lines();
+        lines.find_map(|line| Some(line.strip_prefix(service)?.trim()))
+    };
+    totals("checkout:").is_some_and(|sold| !sold.is_empty() && totals("projector:") == Some(sold))
+}
+
+async fn wait_for_more_orders(shop: &Shop<'_>) -> anyhow::Result<()> {
+    let exec = ["exec", "statefulset/postgresql", "--"];
+    let count = [
+        "psql",
+        "-AtU",
+        "checkout",
+        "-c",
+        "SELECT count(*) FROM orders",
+    ];
+    let mut enough = None;
+    let has_sold = async || {
+        let printed = shop.kubectl(&[&exec[..], &count].concat()).await?;
+        let orders: u64 = printed.trim().parse()?;
+        Ok(orders >= *enough.get_or_insert(orders + ORDERS_MIN))
+    };
+    shop.cluster
+        .wait_for("the checkout stores more orders", DEADLINE, has_sold)
+        .await
 }
 
 /// Shows that the commands ran with enforced NetworkPolicies.
@@ -146,8 +167,9 @@ async fn check_raft_port_is_closed(cluster: &Cluster) -> anyhow::Result<()> {
 async fn kill_leader(shop: &Shop<'_>) -> anyhow::Result<()> {
     let writer = ReplicatedWriter::default_in(shop.cluster);
     writer.wait_healthy(3).await?;
+    wait_for_more_orders(shop).await?;
     writer.kill_leader().await?;
-    shop.wait_more_orders(ORDERS_MIN).await?;
+    wait_for_more_orders(shop).await?;
     writer.wait_healthy(3).await.map(drop)
 }
 

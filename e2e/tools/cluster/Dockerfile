@@ -17,3 +17,17 @@ FROM scratch AS seaweedfs
 COPY base /
 COPY weed sh /bin/
 ENV PATH=/bin
+
+# Replaces the official image of PostgreSQL, as far as the quickstart uses it.
+FROM scratch AS postgres
+COPY base /
+ENV PATH=/bin PGDATA=/var/lib/postgresql/data
+STOPSIGNAL SIGINT
+ENTRYPOINT ["/bin/sh", "/postgres-entrypoint.sh"]
+
+# Replaces the image that the quickstart builds from docs/examples/two-services/Dockerfile.
+FROM scratch AS projector
+COPY base /
+ENV PATH=/bin PYTHONPATH=/packages
+USER 65532:65532
+ENTRYPOINT ["python", "/projection.py"]

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Builds images of finished programs, as archives. An image has the architecture of its program.
 # Usage: images.sh PROGRAMS ARCHIVES [IMAGE...], with the input and output directories. Without names,
-# it builds the images of all programs, and those that only tests use: pause, pyramid-probe and seaweedfs.
+# it builds the images of all programs, and those that only tests use: pause, pyramid-probe, and the
+# stand-ins seaweedfs, postgres and projector.
 # Static release binaries get minimal images with a size limit, unless PROFILE names a Cargo profile
 # other than dist. Debug binaries are stripped, and their images include the shared libraries of this
 # machine.
-# Requires Linux, and buildah or docker. pause needs a C compiler, and seaweedfs needs `make tools`.
+# Requires Linux, and buildah or docker. pause needs a C compiler, seaweedfs `make tools`, postgres
+# Debian's PostgreSQL, and projector python3 with pip.
 set -euo pipefail
 # The user of an image does not own its files.
 umask 022
@@ -72,10 +74,15 @@ prepare_context() {
 
 # image DOCKERFILE TARGET NAME PROGRAM...: builds a target from these programs, as TARGET.tar.
 image() {
+    prepare_context "${@:4}"
+    build_image "${@:1:4}"
+}
+
+# build_image DOCKERFILE TARGET NAME PROGRAM: builds a target from the context, for the platform of PROGRAM.
+build_image() {
     local name=$3 archive=$archives/$2.tar platform options
     platform=$(platform "$4")
     options=(--quiet --file "$1" --target "$2" --tag "$name" --platform "$platform" --build-context "programs=$context")
-    prepare_context "${@:4}"
     if command -v buildah >/dev/null; then
         buildah build --isolation chroot "${options[@]}" "$context" >/dev/null
         # buildah would append to an existing archive.
@@ -109,13 +116,6 @@ fi
 if is_selected pyramid-probe; then
     image "$test_dockerfile" pyramid-probe "localhost/pyramid-probe:$version" "$programs/pyramid-probe"
 fi
-# This image is large, so it is built again only if its inputs have changed.
-if is_selected seaweedfs; then
-    name=$(sed -n 's/^ *image: //p' "$checkout/docs/examples/evaluation-s3/s3.yaml")
-    inputs="$name $(cat "$checkout/.tools/weed" "$test_dockerfile" "$0" | cksum)"
-    if [ ! -f "$archives/seaweedfs.tar" ] || ! grep -qsxF "$inputs" "$archives/seaweedfs.inputs"; then
-        strip --strip-all -o "$scratch/weed" "$checkout/.tools/weed"
-        image "$test_dockerfile" seaweedfs "$name" "$scratch/weed" /bin/sh
-        echo "$inputs" >"$archives/seaweedfs.inputs"
-    fi
-fi
+
+# shellcheck source=e2e/tools/cluster/stand-in-images.sh
+. "$checkout/e2e/tools/cluster/stand-in-images.sh"

@@ -44,9 +44,7 @@ if grep -Ev ' Running( 0)+$' <<<"$after"; then
 fi
 
 run "Check the result"
-result=$(run "Delete the leader")
-echo "$result"
-[[ $result == *'"gapless":true'* && $result == *'"in_sequence":true'* ]] || fail "orders are missing or out of sequence"
+run "Delete the leader"
 run "Test the installation"
 run "Install"
 run "Remove"

@@ -62,7 +62,7 @@ for name in pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-order
 done
 
 step "Start the cluster"
-e2e/tools/cluster/images.sh "$programs" "$dir/preloaded" pause seaweedfs
+e2e/tools/cluster/images.sh "$programs" "$dir/preloaded" pause seaweedfs postgres projector
 exports=$(PYRAMID_IMAGES=$dir/preloaded "$launcher" up --state "$dir/cluster")
 eval "$exports"
 running=yes
@@ -73,10 +73,16 @@ for node in $(kubectl get nodes --output jsonpath='{.items[*].metadata.name}'); 
     start_registry nsenter --target "$pid" --net
 done
 
-step "Run the quickstart of the release, with stand-ins for Docker and kind that cannot build"
+step "Run the quickstart of the release, with stand-ins for Docker and kind that cannot build Pyramid"
 tar -xzf "$dir/out/files/pyramid-$version-quickstart.tar.gz" -C "$dir"
 PATH=$PWD/e2e/tools/cluster/kind-stand-ins:$PATH "$dir/pyramid-$version/docs/start/quickstart.sh"
 XDG_CACHE_HOME=$dir/cache "$dir/pyramid-$version/bin/pyramid" sub status --namespace shop
+
+step "Run the sample application of the release"
+kubectl create namespace sample
+kubectl apply --namespace sample -f "$dir/pyramid-$version/docs/examples/kubernetes/"
+kubectl rollout status --namespace sample deployment/orders-projector --timeout=600s
+kubectl wait --namespace sample --for=condition=Complete job/orders-append --timeout=600s
 
 step "Check that the nodes pulled every image"
 for image in pyramid-operator pyramid-writer pyramid-pusher pyramid pyramid-orders; do

@@ -33,7 +33,9 @@ case "${0##*/} $*" in
 "kubectl get --raw /version") echo '"minor": "34",' ;;
 "kubectl get statefulset"*) echo "${WRITER_IMAGE:-}" ;;
 "kubectl apply -f -") cat ;;
-*"/orders check"*) echo "{\\"gapless\\":${GAPLESS:-true},\\"numbered\\":${NUMBERED:-$(grep -c '' "$CALLS")}}" ;;
+*"--username projector --no-align --tuples-only") echo "${CENTS:-$(grep -c '' "$CALLS")}" ;;
+*"--username projector"*"--command"*) echo "${PROJECTED:-ann 300}" ;;
+*"--username checkout"*"--command"*) echo "ann 300" ;;
 esac
 """
 
@@ -148,10 +150,11 @@ class PublishedQuickstart(ScriptTest):
             result = self.quickstart(system, WRITER_IMAGE=f"{REGISTRY}/pyramid-writer:{CANDIDATE}")
             self.assertEqual(result.returncode, 0, result.stderr)
             self.assertEqual(run(self.cli).stdout, f"{platform}\n")
-        self.assertNotRegex(self.calls(), "docker build|kind load")
+        self.assertNotRegex(self.calls(), "(docker buildx build|kind load).*/pyramid")
         self.assertIn(f"helm upgrade --install pyramid oci://{REGISTRY}/charts/pyramid --version {CANDIDATE} --plain-http=false ", self.calls())
-        applied = "".join((self.root / name).read_text() for name in re.findall(r"-f (docs/\S+)", self.calls()))
-        self.assertEqual(set(re.findall(r"image: (\S*pyramid\S*)", applied)), {f"{REGISTRY}/pyramid{it}:{CANDIDATE}" for it in ["", "-orders"]})
+        self.assertIn(f"docker run --rm {REGISTRY}/pyramid:{CANDIDATE} sql postgresql\n", self.calls())
+        samples = "".join(path.read_text() for path in (self.root / "docs/examples/kubernetes").glob("*.yaml"))
+        self.assertEqual(set(re.findall(r"image: (\S*pyramid\S*)", samples)), {f"{REGISTRY}/pyramid{it}:{CANDIDATE}" for it in ["", "-orders"]})
 
     def test_changed_cli_is_refused(self):
         archive = self.files / f"pyramid-{CANDIDATE}-linux-amd64.tar.gz"
@@ -165,13 +168,16 @@ class PublishedQuickstart(ScriptTest):
         self.assertIn("has no CLI for darwin-amd64", result.stderr)
         self.assertEqual((result.returncode, self.cli.exists()), (0, False))
 
-    def test_orders_of_an_earlier_run_or_with_a_gap_are_no_success(self):
-        self.assertIn("orders have a gap", self.quickstart(GAPLESS="false").stderr)
+    def test_old_orders_or_unequal_totals_are_no_success(self):
         script = self.root / "docs/start/quickstart.sh"
         script.write_text(script.read_text().replace("timeout_seconds=600", "timeout_seconds=2"))
-        result = self.quickstart(NUMBERED="7")
-        self.assertIn("the consumer receives no orders", result.stderr)
+        result = self.quickstart(CENTS="7")
+        self.assertIn("the projector receives no orders", result.stderr)
         self.assertEqual(result.returncode, 1)
+        result = run(self.root / "docs/examples/two-services/compare.sh", "0", PATH=f"{self.dir / 'tools'}:{os.environ['PATH']}",
+                     CALLS=str(self.dir / "calls"), PROJECTED="ann 600")
+        self.assertEqual((result.returncode, result.stdout), (1, "checkout:  ann 300\nprojector: ann 600\n"))
+        self.assertTrue(self.calls().endswith("scale deployment/checkout --replicas=1\n"))
 
     def test_cluster_of_another_version_is_not_changed(self):
         result = self.quickstart(WRITER_IMAGE=f"localhost/pyramid-writer:{VERSION}")

@@ -501,7 +501,7 @@ impl<'a> UpgradeTrial<'a> {
             .patch_spec(&paused, json!({"state": "Active"}))
             .await?;
         self.start_consumer(NEW_READER, "Active").await?;
-        let count = self.writer.finish(&self.shop, 0).await?;
+        let count = self.writer.finish(&self.shop).await?;
         self.wait_pusher(NEW_READER, &self.new).await?;
         for name in [OLD_READER, NEW_READER] {
             self.shop

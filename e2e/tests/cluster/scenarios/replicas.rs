@@ -255,9 +255,9 @@ impl<'a> ReplicatedWriter<'a> {
         Ok(member)
     }
 
-    /// Stops the producer, and checks that the leader and the consumer have exactly its orders and
-    /// `others` more. Returns their number.
-    pub(crate) async fn finish(&self, shop: &Shop<'_>, others: u64) -> anyhow::Result<u64> {
+    /// Stops the producer, and checks that the leader and the consumer have exactly its orders.
+    /// Returns their number.
+    pub(crate) async fn finish(&self, shop: &Shop<'_>) -> anyhow::Result<u64> {
         let count = self
             .home
             .get(&[&self.object()], "{.spec.replicas}")
@@ -265,11 +265,8 @@ impl<'a> ReplicatedWriter<'a> {
             .parse()?;
         self.wait_healthy(count).await?;
         let leader = self.wait_leader().await?;
-        shop.finish_on(
-            PodMetrics::for_writer_pod(self.home.cluster, &leader),
-            others,
-        )
-        .await
+        shop.finish_on(PodMetrics::for_writer_pod(self.home.cluster, &leader), 0)
+            .await
     }
 }
 
@@ -346,7 +343,7 @@ impl<'a> Trial<'a> {
     }
 
     async fn finish(self) -> anyhow::Result<()> {
-        self.writer.finish(&self.shop, 0).await?;
+        self.writer.finish(&self.shop).await?;
         self.shop.delete().await
     }
 }
@@ -381,7 +378,7 @@ pub(crate) async fn writer_grows_heals_and_shrinks(cluster: &Cluster) -> anyhow:
     .await?;
     shop.wait_ready(&["streams.pyramid.dev/more"]).await?;
     writer.scale(1).await?;
-    writer.finish(&shop, 0).await?;
+    writer.finish(&shop).await?;
     shop.delete_with_writer(writer.name).await
 }
 
