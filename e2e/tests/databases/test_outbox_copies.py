@@ -255,6 +255,28 @@ class Resets(DatabaseTest):
             self.assert_sends(name)
             self.assertEqual((self.lost_marks(), self.logged().count(RESET)), ([], count), name)
 
+    def test_erasure_names_a_replaced_database(self):
+        dev = self.start_dev_with_outbox()
+        self.assert_sends("secret")
+        old_cursor = self.cursor_name()
+        dev.terminate()
+        dev.wait()
+        self.db = self.create_database("other")
+        self.start_dev_with_outbox()
+        self.assert_sends("tea")
+
+        def states():
+            receipt = json.loads(self.pyramid("stream", "erasures", "orders", "--output=json").splitlines()[-1])
+            return {it["name"]: it["state"] == "complete" for it in receipt["places"]}
+
+        erasing = self.start("pyramid", "stream", "erase", "orders", "--key=customer-17", "--reason=test", "--yes")
+        self.until("the erasure is in effect", lambda: self.pyramid("stream", "erasures", "orders", "--output=json"))
+        self.until("the new database has erased", lambda: states()[self.cursor_name()])
+        self.assertEqual(states(), {old_cursor: False, self.cursor_name(): True})
+        self.assertEqual(erasing.wait(), 4)
+        self.pyramid("stream", "cursor", "rm", "orders", old_cursor, "--yes")
+        self.assertEqual(states(), {self.cursor_name(): True})
+
     def test_truncate_never_loses_a_deadlock(self):
         self.start_dev_with_outbox()
         with self.db.connect() as connection:
@@ -278,7 +300,7 @@ class Resets(DatabaseTest):
 
     def test_each_test_gets_only_its_own_records(self):
         names = {"contextmanager": contextmanager, "json": json, "os": os, "subprocess": subprocess, "tempfile": tempfile}
-        exec(code_blocks("docs/guides/develop-locally.md", "Test with a database")[0], names)
+        exec(code_blocks("docs/guides/test-an-application.md", "Test with a database")[0], names)
         exec(re.search(r"(?s)```python\n(.*?)```", (ROOT / "docs/guides/test-an-application.md").read_text())[1], names)
         self.start(sys.executable, RECIPES / "projection.py", env=self.db.environment())
         self.until("the handler has its table", lambda: self.db.value("SELECT to_regclass('totals')"))

@@ -73,7 +73,7 @@ class Guides(TestCase):
 
     def test_new_pod_continues_from_a_copy_or_halts(self):
         self.assertTrue(shutil.which("sqlite3"), "sqlite3 is missing (on Debian: apt-get install sqlite3)")
-        take, restore = code_blocks("docs/guides/start-from-a-copy.md")
+        take, restore = code_blocks("docs/guides/scale-a-consumer.md", "Start a Pod from a copy of its database")
         (self.directory / "copies").mkdir()
         self.start_writer()
         pod = []
