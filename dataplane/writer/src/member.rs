@@ -6,6 +6,7 @@ mod leadership;
 mod membership;
 pub(crate) mod refusals;
 pub(crate) mod revocation;
+pub(crate) mod signing;
 pub(crate) mod stream_ids;
 
 use std::cmp::Reverse;
@@ -28,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use self::allowance::Allowances;
 use self::eviction::Eviction;
 use self::refusals::control_refusal;
+use self::signing::Signing;
 use self::stream_ids::StreamIds;
 use crate::log::admission::Admission;
 use crate::log::appender::{AppenderHandle, EntryClass, class_and_level};
@@ -109,6 +111,8 @@ pub struct Member {
     pub wal: Wal,
     /// The source of shipped records.
     pub chunks: ChunkStore,
+    /// Whether the URLs of chunks can be signed.
+    pub(crate) signing: Signing,
     /// Seals streams on request.
     pub shipper: ShipperHandle,
     /// Limits the bytes in flight.

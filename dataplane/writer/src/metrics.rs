@@ -164,6 +164,8 @@ metrics! {
         "Size of the batches as the Writer sent them to readers, possibly compressed, by source";
     chunk_locations: Counter = "chunk_locations",
         "Number of chunk locations returned to readers that fetch chunks directly";
+    chunk_signing_failures: Counter = "chunk_signing_failures",
+        "Number of times that the URL of a chunk could not be signed, so that the Writer read chunks itself";
     uploads: Counter = "uploads", "Number of chunk upload attempts";
     upload_failures: Counters<UploadFailure> = "upload_failures",
         "Number of chunk upload attempts that failed and will be retried, by reason";

@@ -17,6 +17,7 @@ mod harness;
 mod help;
 #[cfg(feature = "kafka")]
 mod kafka;
+mod metadata;
 mod permissions;
 mod pusher;
 mod recover;

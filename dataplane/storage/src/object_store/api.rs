@@ -232,6 +232,12 @@ pub trait ObjectStore: fmt::Debug + Send + Sync + 'static {
     fn keeps_versions(&self) -> bool {
         false
     }
+
+    /// Returns whether calls fail because the metadata service, which hands out the credentials, is
+    /// not ready yet. That lasts for a limited time, during which a caller should not give up.
+    fn awaits_credentials(&self) -> bool {
+        false
+    }
 }
 
 /// Returns the part of `bytes` within `range`, with the semantics of [`ObjectStore::get`].

@@ -13,6 +13,7 @@ pub(super) mod azure;
 mod failure;
 #[cfg(feature = "gcs")]
 pub(super) mod gcs;
+mod metadata;
 #[cfg(test)]
 #[cfg(all(feature = "gcs", feature = "azure"))]
 mod tests;
@@ -301,6 +302,10 @@ impl<S: Service> CloudStore<S> {
 impl<S: Service> ObjectStore for CloudStore<S> {
     fn keeps_versions(&self) -> bool {
         self.service.keeps_versions()
+    }
+
+    fn awaits_credentials(&self) -> bool {
+        self.transport.awaits_metadata()
     }
 
     async fn put(&self, key: &ObjectKey, bytes: Bytes, on: Condition) -> Result<Version, Error> {

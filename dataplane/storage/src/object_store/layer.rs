@@ -127,4 +127,8 @@ impl<L: StoreLayer> ObjectStore for L {
     fn keeps_versions(&self) -> bool {
         self.inner().keeps_versions()
     }
+
+    fn awaits_credentials(&self) -> bool {
+        self.inner().awaits_credentials()
+    }
 }

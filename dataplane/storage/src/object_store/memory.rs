@@ -79,6 +79,11 @@ impl MemoryStore {
         self.faults.lock().reports_versions = true;
     }
 
+    /// Makes the store report for this long that it awaits its credentials.
+    pub fn await_credentials(&self, time: Duration) {
+        self.faults.lock().awaits_credentials_until = Some(Instant::now() + time);
+    }
+
     /// Removes a stored object to simulate data loss.
     pub fn lose(&self, key: &ObjectKey) {
         self.content.lock().objects.remove(key);
@@ -209,6 +214,11 @@ fn inject_after_call<T>(
 impl ObjectStore for MemoryStore {
     fn keeps_versions(&self) -> bool {
         self.faults.lock().reports_versions
+    }
+
+    fn awaits_credentials(&self) -> bool {
+        let until = self.faults.lock().awaits_credentials_until;
+        until.is_some_and(|until| Instant::now() < until)
     }
 
     async fn put(
@@ -403,6 +413,8 @@ struct Faults {
     /// The object that cannot be deleted.
     locked: Option<ObjectKey>,
     reports_versions: bool,
+    /// The time until which the store reports that it awaits its credentials.
+    awaits_credentials_until: Option<Instant>,
     injected: u64,
     calls: u64,
 }

@@ -40,7 +40,8 @@ pub struct RetryingStore {
 
 impl RetryingStore {
     /// Attempts each call up to `tries_max` times. The total backoff is 3 seconds for six attempts
-    /// and about a minute for twelve.
+    /// and about a minute for twelve. An attempt does not count while the store
+    /// [awaits its credentials](ObjectStore::awaits_credentials).
     #[must_use]
     pub fn new(store: Arc<dyn ObjectStore>, tries_max: u32) -> Self {
         Self {
@@ -80,13 +81,17 @@ impl StoreLayer for RetryingStore {
             timed().await
         };
         let mut backoff = Backoff::new(FIRST_WAIT, WAIT_MAX);
-        for _ in 1..self.tries_max {
-            let Err(Error::Unavailable {
-                wait: requested, ..
-            }) = &result
-            else {
-                return result;
-            };
+        let mut tries = 0;
+        while let Err(Error::Unavailable {
+            wait: requested, ..
+        }) = &result
+        {
+            if !self.store.awaits_credentials() {
+                tries += 1;
+            }
+            if tries >= self.tries_max {
+                break;
+            }
             // Honour the delay that the store requested, within limits.
             sleep(
                 requested
@@ -125,6 +130,22 @@ mod tests {
             "{failed:?}"
         );
         assert_eq!(store.get(&key, 0..1).await.unwrap().bytes, "1");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_do_not_count_while_credentials_are_awaited() {
+        for (outage_s, is_stored) in [(69, true), (200, false)] {
+            let memory = Arc::new(MemoryStore::new());
+            memory.await_credentials(Duration::from_secs(70));
+            let store = RetryingStore::new(memory.clone(), 2);
+            let key = "a".parse().unwrap();
+            (0..1000).for_each(|_| memory.fail_next(StoreOperation::Put, Fault::FailBefore));
+            let (put, ()) = tokio::join!(store.put(&key, "1".into(), Condition::None), async {
+                sleep(Duration::from_secs(outage_s)).await;
+                memory.clear_faults();
+            });
+            assert_eq!(put.is_ok(), is_stored, "{put:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

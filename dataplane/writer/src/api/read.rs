@@ -6,7 +6,8 @@
 //!
 //! A chunk is sent as a location if the caller can decode its version. The Writer reads all others
 //! itself, so that readers can be older than the chunks. It also reads those that may have a trimmed
-//! or an erased record, because a location has the keys of the whole chunk.
+//! or an erased record, because a location has the keys of the whole chunk, and all chunks while
+//! no URL can be [signed](crate::member::signing).
 //!
 //! Small chunks are fetched in parallel, within the memory that one large chunk needs.
 //!
@@ -37,9 +38,10 @@ use pyramid_protocol::{Batch, Offset, Position, StoredBatch, StreamId, StreamNam
 use pyramid_runtime::text::error_chain;
 use pyramid_state::view::Subscription;
 use pyramid_state::{Extent as _, State, Stream as StreamState};
-use pyramid_storage::chunk::{ChunkReader, ReadError, StartPosition as ChunkStart};
+use pyramid_storage::chunk::{ChunkReader, LocateError, ReadError, StartPosition as ChunkStart};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tonic::Status;
 
 use self::archived::ArchivedEnd;
@@ -56,6 +58,7 @@ use crate::api::streams::{existing_stream, parse_name, resolve};
 use crate::log::appender::Leadership;
 use crate::log::live;
 use crate::member::allowance::Allowance;
+use crate::member::signing::SIGNING_TIMEOUT;
 use crate::member::{Member, refusals};
 use crate::memory::{MemoryAccount, MemoryReservation};
 use crate::metrics::{Call, ReadSource};
@@ -370,6 +373,33 @@ fn open(
     })
 }
 
+/// Returns the location of `chunk`. If its URL cannot be signed, suspends signing and returns `None`.
+async fn signed_location(
+    member: &Member,
+    stream: &StreamState,
+    chunk: &ChunkRef,
+) -> Result<Option<pb::ChunkLocation>, Refusal> {
+    let cause = match timeout(SIGNING_TIMEOUT, member.chunks.locate(stream, chunk)).await {
+        Ok(Ok(location)) => {
+            member.signing.record_success();
+            return Ok(Some(location));
+        }
+        Ok(Err(store::Error::Locate(LocateError::Store(error)))) => error_chain(&error),
+        Err(_elapsed) => format!("no response within {} s", SIGNING_TIMEOUT.as_secs()),
+        Ok(Err(error)) => {
+            tracing::error!(
+                stream = %stream.id,
+                error = error_chain(&error),
+                "failed to locate a chunk"
+            );
+            return Err(member_refusal(member, &error));
+        }
+    };
+    member.metrics.chunk_signing_failures.inc();
+    member.signing.record_failure(&cause);
+    Ok(None)
+}
+
 /// Returns the chunks of an index page.
 async fn read_page(
     member: &Member,
@@ -475,6 +505,7 @@ impl ReadSession {
             && self.chunk_versions.contains(&chunk.version)
             && self.may_reach(chunk.next_offset)
             && !stream.has_hidden_records(&chunk.offsets())
+            && !self.member.signing.is_suspended()
     }
 
     /// Returns whether the read may send the records before `offset` without waiting for the archive.
@@ -665,19 +696,9 @@ impl ReadSession {
             })));
         }
         drop(self.allowance.steps.take().await);
-        let location = self
-            .member
-            .chunks
-            .locate(stream, chunk)
-            .await
-            .map_err(|error| {
-                tracing::error!(
-                    stream = %stream.id,
-                    error = error_chain(&error),
-                    "failed to locate a chunk"
-                );
-                member_refusal(&self.member, &error)
-            })?;
+        let Some(location) = signed_location(&self.member, stream, chunk).await? else {
+            return Ok(None);
+        };
         // The location contains keys, and a revocation, a trim or an erasure may have come first.
         if self.current_stream()?.has_hidden_records(&chunk.offsets()) {
             return Ok(None);

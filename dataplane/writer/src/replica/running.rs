@@ -30,6 +30,7 @@ use crate::log::handover::LeadershipMonitor;
 use crate::log::raft::{self, Consensus, InstallRequest, RaftParts, RaftPort, RaftThread};
 use crate::member::allowance::Allowances;
 use crate::member::eviction::Eviction;
+use crate::member::signing::Signing;
 use crate::member::stream_ids::StreamIds;
 use crate::member::{Member, free_bytes, revocation};
 use crate::memory::Memory;
@@ -361,6 +362,7 @@ impl RunningMember {
             free_disk: free_bytes(&**disk).into(),
             wal,
             chunks,
+            signing: Signing::default(),
             shipper,
             allowances: Allowances::new(*threads, Arc::clone(&admission)),
             admission,

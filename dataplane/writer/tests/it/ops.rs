@@ -285,6 +285,45 @@ async fn uploads_and_their_failures_are_counted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn history_is_read_through_the_writer_while_signing_fails() {
+    let (machine, mut writer) = Machine::with_stream_a(&[Shipper], &[]).await;
+    for value in ["0", "1"] {
+        writer.append("a", &[value]).await;
+        writer.seal("a").await;
+    }
+    // Returns the records that the Writer has sent itself, and the number of locations.
+    let read_all = async |writer: &mut Writer| {
+        let request = pb::ReadRequest {
+            chunk_versions: READABLE_VERSIONS.to_vec(),
+            ..read("a", 0)
+        };
+        let items = writer.read(request).await;
+        let (mut records, mut locations) = (Vec::new(), 0);
+        for item in &items {
+            records.extend(crate::harness::values(item));
+            locations += u32::from(matches!(item, pb::read_response::Item::Chunk(_)));
+        }
+        (records, locations)
+    };
+    let through_writer = (vec![(0, "0".to_owned()), (1, "1".to_owned())], 0);
+    for (fault, failures) in [
+        (Fault::Refuse, 1.0),
+        (Fault::FailBefore, 2.0),
+        (Fault::Hang, 3.0),
+    ] {
+        machine.store.fail_next(StoreOperation::Locate, fault);
+        // The second read finds signing suspended.
+        for _ in 0..2 {
+            assert_eq!(read_all(&mut writer).await, through_writer);
+        }
+        wait_for_metric(&writer, "chunk_signing_failures_total", failures).await;
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        assert_eq!(read_all(&mut writer).await, (Vec::new(), 2));
+    }
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn age_of_unshipped_records_grows() {
     let (machine, mut writer) =
         Machine::with_stream_a(&[StoreMonitor, Archiver, Shipper], &[]).await;

@@ -5,6 +5,7 @@ use std::{path::Path, time::Duration};
 
 use http::{header, response::Parts};
 
+use super::metadata::MetadataState;
 use crate::{
     object_store::{
         api::Error,
@@ -16,9 +17,6 @@ use crate::{
 /// The longest `Retry-After` delay that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 
-/// The metadata services of both providers, which are asked if no credentials are configured.
-const METADATA_HOSTS: [&str; 2] = ["169.254.169.254", "metadata.google.internal"];
-
 /// The reason why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{self:?}")]
@@ -28,7 +26,12 @@ pub(in crate::object_store) enum Failure {
     /// No response was received.
     Transport(FailureCause),
     /// A request to the service at `host`, which hands out tokens or signatures, failed.
-    Credentials { host: String, failure: Box<Failure> },
+    Credentials {
+        host: String,
+        /// Set if the service is the metadata service.
+        metadata: Option<MetadataState>,
+        failure: Box<Failure>,
+    },
     /// The key file, or the credentials in the environment, cannot be used.
     InvalidKey(String),
     /// The server reported success, but its response makes no sense.
@@ -76,6 +79,8 @@ pub(in crate::object_store) struct ErrorResponse {
     pub(super) retry_after: Option<Duration>,
     /// Whether the message reports that the checksum of an upload did not match.
     pub(super) is_corrupted: bool,
+    /// Whether the message reports that Google may not use the bucket's encryption key.
+    pub(super) is_kms_denial: bool,
     /// Whether Google's JSON API has sent it, which has no code for a missing bucket.
     pub(super) is_json_api: bool,
 }
@@ -101,13 +106,14 @@ impl ErrorResponse {
             code: code.map(str::to_owned),
             retry_after: retry_after.map(Duration::from_secs),
             is_corrupted: head.status == 400 && (text.contains("crc32c") || text.contains("md5")),
+            is_kms_denial: text.contains("permission denied on cloud kms key"),
             is_json_api: json
                 .pointer("/error/code")
                 .is_some_and(serde_json::Value::is_u64),
         }
     }
 
-    fn is_transient(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         matches!(self.status, 408 | 409 | 425 | 429 | 500 | 502..=599)
     }
 
@@ -171,17 +177,18 @@ pub(super) fn classify(failure: &Failure, context: &FailureContext<'_>) -> Error
             format!("cannot resolve {server}; check the account in --object-store"),
         ),
         Failure::Transport(cause) => (cause.is_permanent(), cause.text(server, "--store-ca")),
-        Failure::Credentials { host, failure } => {
+        Failure::Credentials {
+            host,
+            metadata,
+            failure,
+        } => {
             let (is_permanent, cause) = match &**failure {
                 Failure::Response(response) => (!response.is_transient(), response.summary(host)),
                 // A machine outside of the cloud has no metadata service, so it has no identity.
-                Failure::Transport(cause) => {
-                    let is_metadata = METADATA_HOSTS.contains(&host.as_str());
-                    (
-                        is_metadata || cause.is_permanent(),
-                        cause.text(host, "SSL_CERT_FILE"),
-                    )
-                }
+                Failure::Transport(cause) => (
+                    metadata.is_some() || cause.is_permanent(),
+                    cause.text(host, "SSL_CERT_FILE"),
+                ),
                 Failure::Credentials { .. }
                 | Failure::InvalidKey(_)
                 | Failure::InvalidResponse(_)
@@ -192,7 +199,7 @@ pub(super) fn classify(failure: &Failure, context: &FailureContext<'_>) -> Error
             } = advice;
             let fix = format!("set --store-credentials, or {identity} and grant it {roles}");
             (
-                is_permanent,
+                is_permanent && *metadata != Some(MetadataState::Unready),
                 format!("no credentials were obtained ({cause}); {fix}"),
             )
         }
@@ -280,6 +287,12 @@ fn classify_response(response: &ErrorResponse, context: &FailureContext<'_>) -> 
         (401, _) | (403, Some("AuthenticationFailed" | "SignatureDoesNotMatch")) => {
             format!("{summary}: {credentials} were rejected; check them and the local clock")
         }
+        // Google uses the key in its own name, so no role of the caller helps.
+        (403, _) if response.is_kms_denial => format!(
+            "{summary}: Cloud Storage is not allowed to use the Cloud KMS key of {bucket}; grant \
+             roles/cloudkms.cryptoKeyEncrypterDecrypter on that key to the project's Cloud Storage \
+             service agent"
+        ),
         (403, Some("AuthorizationFailure")) => format!(
             "{summary}; check {credentials}, and that the storage account's firewall admits this \
              network"

@@ -1,13 +1,16 @@
 //! What the emulators of `make stores-test` cannot show: the requests, and the real services' errors.
 
-use std::fs;
+use std::{
+    fs,
+    sync::atomic::{AtomicU16, Ordering},
+};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use tempfile::TempDir;
 
-use super::*;
+use super::{metadata::OUTAGE_MAX, *};
 use crate::{
-    object_store::{StoreOptions, StoreSettings, contract::key},
+    object_store::{StoreOptions, StoreSettings, contract::key, transfer::Upload},
     test_server::{CannedResponse, TestServer},
 };
 
@@ -329,5 +332,82 @@ async fn key_file_is_reloaded_and_limited() {
             (Err(found), Some(error)) => assert!(found.to_string().contains(error), "{found}"),
             (found, error) => panic!("{found:?}, expected {error:?}"),
         }
+    }
+}
+
+#[tokio::test]
+async fn google_kms_denial_names_the_role_on_the_key() {
+    let body = r#"{"error":{"code":403,"message":"Permission denied on Cloud KMS key.",
+        "errors":[{"reason":"forbidden"}]}}"#;
+    let server = TestServer::start(move |_| CannedResponse::new(403, body)).await;
+    let (store, _dir) = open(GCS, &server).await;
+    let put = store.put(&key("a"), Bytes::new(), Condition::None).await;
+    let text = put.unwrap_err().to_string();
+    assert!(
+        text.contains("grant roles/cloudkms.cryptoKeyEncrypterDecrypter")
+            && !text.contains("objectUser"),
+        "{text}"
+    );
+}
+
+/// Requests a token from `url`. Returns whether that fails, and if so whether it is retried.
+async fn is_token_retried(store: &CloudStore<gcs::Gcs>, url: &str, header: &str) -> Option<bool> {
+    let request = http::Request::get(url).header(header, "true");
+    let request = request.body(Upload::new([])).unwrap();
+    let failure = store.transport.send(request).await.err()?;
+    let error = store.error("get", "a", &failure);
+    Some(matches!(error, Error::Unavailable { .. }))
+}
+
+/// Advances the clock. It cannot stay paused, because requests would time out.
+async fn advance(by: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(by).await;
+    tokio::time::resume();
+}
+
+#[tokio::test]
+async fn metadata_service_is_awaited_for_a_limited_time() {
+    let status = Arc::new(AtomicU16::new(0));
+    let shared = Arc::clone(&status);
+    let server =
+        TestServer::start(move |_| CannedResponse::new(shared.load(Ordering::SeqCst), "")).await;
+    let bucket = TestServer::start(|_| CannedResponse::new(500, "")).await;
+    let options = StoreOptions {
+        endpoint: Some(bucket.url()),
+        ..StoreOptions::default()
+    };
+    let store = gcs::open(&BucketSettings::s3("chunks", options).unwrap()).unwrap();
+    let url = server.url();
+    // Nothing listens on this port, and no other test can be given it.
+    let closed = "http://127.0.0.1:1";
+    for (failing, code, header) in [
+        (closed, 200, "metadata-flavor"),
+        (&url, 404, "metadata"),
+        (&url, 410, "metadata"),
+    ] {
+        status.store(code, Ordering::SeqCst);
+        for is_awaited in [true, false] {
+            let is_retried = is_token_retried(&store, failing, header).await;
+            assert_eq!(
+                (is_retried, store.awaits_credentials()),
+                (Some(is_awaited), is_awaited),
+                "{code}"
+            );
+            advance(OUTAGE_MAX).await;
+        }
+        // A success ends the outage, so the next one is awaited again.
+        status.store(200, Ordering::SeqCst);
+        assert_eq!(is_token_retried(&store, &url, header).await, None);
+    }
+    // A denial is final, and so is a 404 of another token service.
+    for (code, header) in [(400, "metadata"), (403, "metadata"), (404, "other")] {
+        status.store(code, Ordering::SeqCst);
+        let is_retried = is_token_retried(&store, &url, header).await;
+        assert_eq!(
+            (is_retried, store.awaits_credentials()),
+            (Some(false), false),
+            "{code}"
+        );
     }
 }

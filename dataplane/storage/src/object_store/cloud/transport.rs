@@ -14,7 +14,10 @@ use http::{Request, Response, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Body;
 
-use super::failure::{ErrorResponse, Failure};
+use super::{
+    failure::{ErrorResponse, Failure},
+    metadata::{MetadataOutage, is_metadata_request},
+};
 use crate::{
     object_store::{
         settings::{BucketSettings, OpenError},
@@ -41,6 +44,7 @@ pub(in crate::object_store) struct Transport {
     server: Arc<str>,
     store: Client<ProgressBody>,
     credentials: Client<ProgressBody>,
+    metadata: Arc<MetadataOutage>,
 }
 
 impl fmt::Debug for Transport {
@@ -62,11 +66,17 @@ impl Transport {
                 .into(),
             store: Client::for_store(pem.as_deref()).map_err(OpenError::Trust)?,
             credentials: Client::for_credentials().map_err(OpenError::Trust)?,
+            metadata: Arc::default(),
         })
     }
 
     pub(super) fn server(&self) -> &str {
         &self.server
+    }
+
+    /// Returns whether the metadata service fails, and may still become ready.
+    pub(super) fn awaits_metadata(&self) -> bool {
+        self.metadata.is_recent()
     }
 
     fn is_store(&self, uri: &Uri) -> bool {
@@ -93,9 +103,14 @@ impl Transport {
             return exchange(&self.store, request).await;
         }
         let host = request.uri().host().unwrap_or_default().to_owned();
+        let outage = is_metadata_request(request.headers()).then_some(&self.metadata);
         let response = exchange(&self.credentials, request).await;
+        if let (Some(outage), Ok(_)) = (outage, &response) {
+            outage.record_success();
+        }
         response.map_err(|failure| Failure::Credentials {
             host,
+            metadata: outage.map(|outage| outage.record_failure(&failure)),
             failure: Box::new(failure),
         })
     }

@@ -237,7 +237,7 @@ fn classify_code(response: &ErrorResponse, context: &FailureContext<'_>) -> Opti
         "AccessDenied" => format!(
             "{credentials} are not allowed to {action} in bucket {bucket}; grant {}, or remove the \
              policy that denies it",
-            required_permissions(action)
+            denied_action(response).unwrap_or_else(|| required_permissions(action))
         ),
         "InvalidAccessKeyId" => {
             format!("{server} does not recognise the access key; check {credentials}")
@@ -343,6 +343,22 @@ fn credentials(context: &FailureContext<'_>) -> String {
         CredentialSource::Directory(directory) => format!("the credentials in {directory}"),
         CredentialSource::Ambient => "the credentials from the environment".to_owned(),
     }
+}
+
+/// Extracts the action from "… is not authorized to perform: kms:Decrypt on resource: …". It can
+/// differ from the request's own action, because S3 calls KMS with the caller's permissions.
+fn denied_action(response: &ErrorResponse) -> Option<&str> {
+    let message = response.message.as_deref()?;
+    // For a key that it may not describe, KMS names no action.
+    if message.starts_with("The ciphertext refers to a customer master key") {
+        return Some("kms:Decrypt");
+    }
+    let (_, remainder) = message.split_once("not authorized to perform: ")?;
+    let action = remainder.split_whitespace().next()?;
+    // Nothing else of the message is shown, because servers echo signatures in it.
+    let (service, name) = action.split_once(':')?;
+    let is_name = (1..=64).contains(&name.len()) && name.bytes().all(|it| it.is_ascii_alphabetic());
+    (matches!(service, "s3" | "s3express" | "kms") && is_name).then_some(action)
 }
 
 fn required_permissions(action: &str) -> &'static str {
@@ -877,6 +893,35 @@ mod tests {
                  remove the policy that denies it"
             );
             assert_eq!(error.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn access_denied_names_the_action_in_the_message() {
+        let denied = |action| format!("User: w is not authorized to perform: {action} on resource");
+        for (message, permission) in [
+            (denied("kms:GenerateDataKey"), "kms:GenerateDataKey"),
+            (denied("s3:ListBucket"), "s3:ListBucket"),
+            (
+                "The ciphertext refers to a customer master key that does not exist".to_owned(),
+                "kms:Decrypt",
+            ),
+            (denied("kms:Signature=abc"), "s3:PutObject"),
+            (denied("token:abc"), "s3:PutObject"),
+            (denied("kms:"), "s3:PutObject"),
+            ("Access Denied".to_owned(), "s3:PutObject"),
+        ] {
+            let failure = S3Failure::Response(ErrorResponse {
+                status: 403,
+                code: Some("AccessDenied".to_owned()),
+                message: Some(message),
+                ..ErrorResponse::default()
+            });
+            let expected = format!(
+                "403 AccessDenied: the credentials in /keys are not allowed to put in bucket \
+                 chunks; grant {permission}, or remove the policy that denies it"
+            );
+            assert_eq!(reason(classify_put(&failure)), expected);
         }
     }
 

@@ -921,3 +921,19 @@ async fn concurrent_uploads_survive_a_slow_link() {
         vec![Ok(Version::new(ETAG)); UPLOADS]
     );
 }
+
+#[tokio::test]
+async fn kms_denial_names_the_kms_action() {
+    let body = "<Error><Code>AccessDenied</Code><Message>User: writer is not authorized to perform: \
+                kms:GenerateDataKey on resource: key/1</Message></Error>";
+    let server = TestServer::start(move |_| CannedResponse::new(403, body)).await;
+    let keys = credentials();
+    let settings = settings(&server.url(), keys.path(), None);
+    let store = S3Store::open(&settings).await.unwrap();
+    let put = store.put(&key("a"), "1".into(), Condition::None).await;
+    let error = put.unwrap_err();
+    assert!(
+        text(&error).contains("; grant kms:GenerateDataKey, or"),
+        "{error}"
+    );
+}
