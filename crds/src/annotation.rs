@@ -11,9 +11,13 @@ pub const KAFKA: &str = "pyramid.dev/kafka";
 /// Pod annotation that injects a pusher which sends the rows of a PostgreSQL outbox. The value is a
 /// comma-separated list of Streams (`name` or `namespace/name`). It requires [`OUTBOX_SECRET`].
 pub const OUTBOX: &str = "pyramid.dev/outbox";
-/// Pod annotation that names the Secret with the key `uri` of the outbox's database. The key
-/// `ca.crt` is in the same Secret, or in a second one that follows after a comma.
+/// Pod annotation that names the Secret of the outbox's database, as `NAME` or `NAME/KEY`. The default
+/// key is `uri`, or `password` if the Pod has [`OUTBOX_URL`]. The key `ca.crt` is in the same Secret,
+/// unless a second `NAME` or `NAME/KEY` follows after a comma.
 pub const OUTBOX_SECRET: &str = "pyramid.dev/outbox-secret";
+/// Pod annotation with the URL of the outbox's database, without a password. The password is then in
+/// the Secret of [`OUTBOX_SECRET`].
+pub const OUTBOX_URL: &str = "pyramid.dev/outbox-url";
 /// The Pod annotations of which each requests a pusher. The chart's match conditions repeat them.
 pub const PUSHER_REQUESTS: [&str; 4] = [SUBSCRIPTIONS, APPEND, KAFKA, OUTBOX];
 /// Pod annotation that disables injection if it is [`FALSE`].

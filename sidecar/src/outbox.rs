@@ -31,8 +31,9 @@ pub struct Args {
         help_heading = HEADING)]
     outbox_url: Option<Source>,
 
-    /// Directory with that URL in the file `uri`, and optionally the database's CA in `ca.crt`. Both
-    /// are read for each connection, so the password can rotate.
+    /// Directory with that URL in the file `uri`, and optionally the database's CA in `ca.crt`. If
+    /// the URL has no password, the files `password` and `username` complete it. All files are read for
+    /// each connection, so the password can rotate.
     #[arg(long, env = "PYRAMID_OUTBOX_DIR", value_name = "DIR", group = "outbox_source",
         requires = "outbox", help_heading = HEADING)]
     outbox_dir: Option<PathBuf>,

@@ -154,6 +154,7 @@ pub fn run_with(
             workload: workload_of(&config.pod_name).to_owned(),
             pod: config.pod_name,
             outboxes: config.outbox.into_iter().collect(),
+            runs_to_completion: config.runs_to_completion,
             readiness: config.readiness,
             pushes_max: config.pushes_max,
             memory_bytes: config.memory_bytes,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join_all};
 use pyramid_client::{Client, connection};
+use pyramid_outbox::GracePeriod;
 use pyramid_runtime::net::{self, Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
@@ -256,6 +257,7 @@ pub fn run_with(
             pod,
             workload: String::new(),
             outboxes: config.outboxes,
+            runs_to_completion: false,
             readiness,
             pushes_max,
             memory_bytes: config.memory_bytes,
@@ -290,6 +292,8 @@ pub(crate) struct PusherParts {
     /// What the names of an application's Pods have in common. It is empty outside Kubernetes.
     pub(crate) workload: String,
     pub(crate) outboxes: Vec<outbox::Config>,
+    /// Whether the pusher's Pod ends when its application exits.
+    pub(crate) runs_to_completion: bool,
     pub(crate) readiness: Readiness,
     pub(crate) pushes_max: usize,
     pub(crate) memory_bytes: usize,
@@ -385,6 +389,12 @@ pub(crate) async fn serve(
             Ok(())
         });
     }
+    // The time counts from the graceful stop, because the application may take long to exit.
+    let grace = GracePeriod {
+        start: graceful_stop.stop_token().clone(),
+        duration: timing.graceful_stop,
+        is_last_chance: parts.runs_to_completion,
+    };
     let queries = PositionQueries::new(parts.connect_application);
     let service = local::LocalService {
         routes,
@@ -396,13 +406,7 @@ pub(crate) async fn serve(
     // An outbox ignores a graceful stop, because the application publishes until it exits.
     let sending = join_all(outboxes.into_iter().map(|outbox| {
         let pod = parts.pod.clone();
-        local::outbox::send(
-            service.clone(),
-            pod,
-            outbox,
-            stop.clone(),
-            timing.graceful_stop,
-        )
+        local::outbox::send(service.clone(), pod, outbox, stop.clone(), grace.clone())
     }));
     let stopped = stop.clone().cancelled_owned();
     let stop_routing = parts.stop_routing.drop_guard();

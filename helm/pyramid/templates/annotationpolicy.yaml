@@ -44,8 +44,8 @@ spec:
   policyName: pyramid-pod-annotations
   validationActions: ["Warn"]
 ---
-# Warns about Pyramid annotations that are on a workload, but not on its Pod template, and about those
-# on the template that request no pusher.
+# Warns about Pyramid annotations that are on a workload, but not on its Pod template, about those on
+# the template that request no pusher, and about a password in an annotation.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -94,6 +94,13 @@ spec:
       message: >-
         the Pod template has pyramid.dev annotations but gets no pusher: only pyramid.dev/subscriptions,
         pyramid.dev/append, pyramid.dev/outbox and pyramid.dev/kafka request one
+    # The webhook refuses such Pods, but only the workload's events would show that.
+    - expression: >-
+        !('pyramid.dev/outbox-url' in variables.pod) ||
+        !variables.pod['pyramid.dev/outbox-url'].matches('(?i)://.*:.*@|[?&]password=')
+      message: >-
+        pyramid.dev/outbox-url has a password, so the Pods will be refused; change that password, and
+        keep it only in the Secret of pyramid.dev/outbox-secret
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -228,10 +228,13 @@ fn patch(
     // This comes first, because the sidecar shifts the indexes of the init containers.
     istio::exclude_probe_port(&mut patch, pod);
     let mut pusher = template.container(requested, grace, pod.runs_as_root)?;
-    if let Some(Value::Array(env)) = pusher.get_mut("env")
-        && !requested.subscriptions.is_empty()
-    {
-        env.extend(probes::variables(pod));
+    if let Some(Value::Array(env)) = pusher.get_mut("env") {
+        if !requested.subscriptions.is_empty() {
+            env.extend(probes::variables(pod));
+        }
+        if requested.outbox.is_some() && pod.runs_to_completion {
+            env.push(json!({ "name": "PYRAMID_RUNS_TO_COMPLETION", "value": TRUE }));
+        }
     }
     add_sidecar(&mut patch, pod, pusher);
     add_variable(&mut patch, pod);

@@ -1,6 +1,6 @@
 - op: add
   path: /warnings/0
-  value: "annotation pyramid.dev/pusher-image is unknown and ignored; valid names: subscriptions, append, kafka, outbox, outbox-secret, inject, readiness, headers-secret, pusher-cpu-request, pusher-cpu-limit, pusher-memory-request, pusher-memory-limit"
+  value: "annotation pyramid.dev/pusher-image is unknown and ignored; valid names: subscriptions, append, kafka, outbox, outbox-secret, outbox-url, inject, readiness, headers-secret, pusher-cpu-request, pusher-cpu-limit, pusher-memory-request, pusher-memory-limit"
 - op: add
   path: /warnings/1
   value: >-

@@ -1,9 +1,9 @@
 //! The connection to the primary of the user's database.
 //!
 //! The connection is opened on demand. It is replaced when it fails, when its server no longer
-//! accepts writes, and when the URL or the CA changes. A proxy or a DNS name leaves open connections
-//! at the old server after a switchover, so the connection is also renewed periodically. Calls leave
-//! no state in the server's session, so they work behind a pooler in transaction mode.
+//! accepts writes, and when the URL, the credentials or the CA change. A proxy or a DNS name leaves open
+//! connections at the old server after a switchover, so the connection is also renewed periodically.
+//! Calls leave no state in the server's session, so they work behind a pooler in transaction mode.
 //!
 //! The driver logs statements through the crate `log`, for which Pyramid installs no logger.
 

@@ -70,6 +70,7 @@ use crate::reporter::Reporter;
 use crate::sender::Sender;
 use crate::shared::Shared;
 pub use crate::shared::{Host, Route};
+use crate::status::SenderProgress;
 pub use crate::status::{Backlog, Status, StreamStatus};
 pub use crate::watermark::{Watermark, Watermarks};
 
@@ -107,11 +108,14 @@ pub struct GracePeriod {
     pub start: CancellationToken,
     /// How long the outbox may send after `start` is cancelled.
     pub duration: Duration,
+    /// Whether no other Pod replaces this Pod, as with a Job. The outbox then retries for the whole
+    /// `duration`. Other Pods give up earlier, so that a fault does not slow their rollout down.
+    pub is_last_chance: bool,
 }
 
 /// Sends the rows of the streams until `stop` is cancelled. The outbox then sends the rows that are
-/// waiting at that moment, for as long as it makes progress and `grace` allows. Every error is
-/// reported in `status` and to the Writer, and the failed step is retried.
+/// waiting at that moment, for as long as `grace` allows. Every error is reported in `status` and to
+/// the Writer, and the failed step is retried.
 pub fn run(
     host: Arc<dyn Host>,
     config: Config,
@@ -177,8 +181,9 @@ async fn wait_until_stopped(shared: &Shared, grace: GracePeriod) {
         let now = Instant::now();
         let mut remaining = shared.status.progress();
         remaining.retain(|it| !it.is_finished(stopped_at));
-        let is_over =
-            now >= deadline || !remaining.iter().any(|it| it.may_advance(stopped_at, now));
+        let is_worth_waiting =
+            |it: &SenderProgress| grace.is_last_chance || it.may_advance(stopped_at, now);
+        let is_over = now >= deadline || !remaining.iter().any(is_worth_waiting);
         // The kubelet may kill the pusher before its timeout, so the log must be current.
         if is_over || now >= logged_at + STOP_LOG_INTERVAL {
             logged_at = now;

@@ -1,11 +1,10 @@
 //! [`Reporter`]: sends the [`Status`](crate::Status) of each stream to the stream's Writer, which
 //! shows the status to users. A failed report is not retried, because the next report replaces it.
 
-use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
-use pyramid_protocol::outbox::{POD_SECRET_DIRECTORY, REPORT_INTERVAL, cursor_name};
+use pyramid_protocol::outbox::{REPORT_INTERVAL, cursor_name};
 use pyramid_protocol::pb::v1::{self as pb, OutboxHost};
 use pyramid_runtime::millis;
 use tokio::time::{Instant, sleep, timeout};
@@ -140,7 +139,7 @@ impl<'a> Reporter<'a> {
 fn host_of(config: &Config) -> OutboxHost {
     match &config.source {
         _ if config.lets_database_be_dropped => OutboxHost::Dev,
-        Source::Directory(it) if it == Path::new(POD_SECRET_DIRECTORY) => OutboxHost::Pod,
+        source if source.is_in_pod() => OutboxHost::Pod,
         Source::Directory(_) | Source::Url(_) => OutboxHost::Standalone,
     }
 }

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::problem::Problem;
 use crate::status::SenderProgress;
 
-/// The pusher gives up on a stream that has not advanced for this long. Electing a new leader of
-/// the Writer takes less time.
+/// A pusher that another Pod replaces gives up on a stream that has not advanced for this long.
+/// Electing a new leader of the Writer takes less time.
 const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl SenderProgress {

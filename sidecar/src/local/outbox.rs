@@ -1,7 +1,6 @@
 //! Gives the outbox the routes and budgets of the local port.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pyramid_client::ReadBudget;
 use pyramid_outbox::{GracePeriod, Host, Route};
@@ -15,14 +14,13 @@ use crate::outbox::{self, Outbox};
 /// What an append needs besides the copies of its records: its session.
 const APPEND_OVERHEAD_BYTES: usize = 64 << 10;
 
-/// Sends the outbox's rows until `stop` is cancelled, and then the waiting rows. `stop_timeout` counts
-/// from the graceful stop, because the application may take long to exit.
+/// Sends the outbox's rows until `stop` is cancelled, and then the waiting rows.
 pub(crate) async fn send(
     service: LocalService,
     pod: String,
     outbox: Outbox,
     stop: CancellationToken,
-    stop_timeout: Duration,
+    grace: GracePeriod,
 ) {
     let Outbox {
         name,
@@ -33,10 +31,6 @@ pub(crate) async fn send(
     let pod = match &name {
         Some(name) => format!("{pod} ({name})"),
         None => pod,
-    };
-    let grace = GracePeriod {
-        start: service.graceful_stop.stop_token().clone(),
-        duration: stop_timeout,
     };
     let host = Arc::new(OutboxHost { service, pod });
     let work = pyramid_outbox::run(host, config, status, stop, grace);

@@ -80,6 +80,10 @@ pub struct Args {
     #[arg(long, env = "PYRAMID_GRACE_SECONDS", default_value_t = 30)]
     grace_seconds: u32,
 
+    /// Whether the pod ends when its application exits, as the pod of a Job does.
+    #[arg(long, env = "PYRAMID_RUNS_TO_COMPLETION")]
+    runs_to_completion: bool,
+
     /// Condition under which the pod reports ready.
     #[arg(long, env = "PYRAMID_READINESS", default_value = "Handler")]
     readiness: Readiness,
@@ -119,6 +123,8 @@ pub struct Config {
     pub kafka: Option<SocketAddr>,
     /// The outbox to send, or `None` to disable it.
     pub outbox: Option<outbox::Config>,
+    /// Whether the pod ends when its application exits.
+    pub runs_to_completion: bool,
     /// The address for health checks and metrics.
     pub ops: SocketAddr,
     /// The condition under which the pod reports ready.
@@ -245,6 +251,7 @@ impl TryFrom<Args> for Config {
             local: args.local_listen,
             kafka: args.kafka,
             outbox: args.outbox.to_config()?,
+            runs_to_completion: args.runs_to_completion,
             ops: args.ops_listen,
             readiness: args.readiness,
             pod_ip: args.pod_ip,
@@ -324,6 +331,7 @@ mod tests {
             local: "127.0.0.1:7410".parse().unwrap(),
             kafka: None,
             outbox: None,
+            runs_to_completion: false,
             ops: "[::]:7411".parse().unwrap(),
             readiness: Readiness::Handler,
             pod_ip: [127, 0, 0, 1].into(),

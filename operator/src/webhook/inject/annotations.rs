@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pyramid_crds::annotation::{
-    APPEND, FALSE, HEADERS_SECRET, INJECT, INJECTED_BY, KAFKA, OUTBOX, OUTBOX_SECRET,
+    APPEND, FALSE, HEADERS_SECRET, INJECT, INJECTED_BY, KAFKA, OUTBOX, OUTBOX_SECRET, OUTBOX_URL,
     PUSHER_CPU_LIMIT as CPU_LIMIT, PUSHER_CPU_REQUEST as CPU_REQUEST,
     PUSHER_MEMORY_LIMIT as MEMORY_LIMIT, PUSHER_MEMORY_REQUEST as MEMORY_REQUEST, PUSHER_REQUESTS,
     READINESS, SUBSCRIPTIONS, TRUE,
@@ -16,12 +16,13 @@ use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, OUTBOX_STREAMS_MAX, S
 /// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";
 /// The annotations that users may set.
-pub(super) const KNOWN_ANNOTATIONS: [&str; 12] = [
+pub(super) const KNOWN_ANNOTATIONS: [&str; 13] = [
     SUBSCRIPTIONS,
     APPEND,
     KAFKA,
     OUTBOX,
     OUTBOX_SECRET,
+    OUTBOX_URL,
     INJECT,
     READINESS,
     HEADERS_SECRET,
@@ -33,6 +34,8 @@ pub(super) const KNOWN_ANNOTATIONS: [&str; 12] = [
 
 /// The maximum length of a Stream, Subscription or namespace name, in bytes.
 const NAME_LEN_MAX: usize = 63;
+/// The maximum length of a Secret's name and of its keys, in bytes.
+const SECRET_NAME_LEN_MAX: usize = 253;
 /// The container runtime cannot start the pusher with a lower memory limit.
 const MEMORY_LIMIT_MIN: &str = "16Mi";
 /// The maximum number of warnings about unknown annotations.
@@ -76,10 +79,20 @@ pub(super) struct InjectionRequest {
 pub(super) struct OutboxRequest {
     /// At least one Stream, as `name` or `namespace/name`.
     pub(super) streams: Vec<String>,
-    /// The Secret with the key `uri`.
-    pub(super) secret: String,
-    /// The Secret with the key `ca.crt`, if that is another one.
-    pub(super) ca_secret: Option<String>,
+    /// Whether an annotation has the database's URL.
+    pub(super) has_url_annotation: bool,
+    /// The Secret with the password if an annotation has the URL, and otherwise with the URL.
+    pub(super) secret: SecretRef,
+    /// The Secret with the database's CA.
+    pub(super) ca_secret: SecretRef,
+}
+
+/// A Secret in the Pod's namespace, written as `NAME` or `NAME/KEY`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct SecretRef {
+    pub(super) name: String,
+    /// The key to read instead of the default keys.
+    pub(super) key: Option<String>,
 }
 
 /// The condition under which the pusher reports ready.
@@ -147,7 +160,7 @@ impl InjectionRequest {
             subscriptions: read_subscriptions(subscriptions.unwrap_or_default())?,
             append: read_append(append.unwrap_or_default())?,
             kafka: value(KAFKA).map_or(Ok(false), read_kafka)?,
-            outbox: read_outbox(value(OUTBOX), value(OUTBOX_SECRET))?,
+            outbox: read_outbox(value(OUTBOX), value(OUTBOX_SECRET), value(OUTBOX_URL))?,
             readiness: value(READINESS).map_or(Ok(Readiness::default()), read_readiness)?,
             headers_secret: value(HEADERS_SECRET).map(read_secret_name).transpose()?,
             cpu: ResourceOverride {
@@ -191,6 +204,22 @@ impl OutboxRequest {
             .collect();
         check_unique(OUTBOX, &names)
     }
+}
+
+impl SecretRef {
+    fn new(text: &str) -> Self {
+        let (name, key) = split_key(text);
+        Self {
+            name: name.to_owned(),
+            key: key.map(str::to_owned),
+        }
+    }
+}
+
+/// Splits `NAME` or `NAME/KEY`.
+fn split_key(text: &str) -> (&str, Option<&str>) {
+    let parts = text.split_once('/');
+    parts.map_or((text, None), |(name, key)| (name, Some(key)))
 }
 
 fn refusal(annotation: &'static str, value: &str, hint: &'static str) -> InjectionRefusal {
@@ -253,29 +282,54 @@ fn read_append(text: &str) -> Result<Vec<String>, InjectionRefusal> {
 fn read_outbox(
     streams: Option<&str>,
     secrets: Option<&str>,
+    url: Option<&str>,
 ) -> Result<Option<OutboxRequest>, InjectionRefusal> {
     let (streams, secrets) = match (streams, secrets) {
-        (None, None) => return Ok(None),
+        (None, None) if url.is_none() => return Ok(None),
         (Some(streams), Some(secrets)) => (streams, secrets),
         (Some(_), None) => return Err(InjectionRefusal::OutboxWithoutSecret),
-        (None, Some(_)) => return Err(InjectionRefusal::SecretWithoutOutbox),
+        (None, _) => {
+            let annotation = secrets.map_or(OUTBOX_URL, |_| OUTBOX_SECRET);
+            return Err(InjectionRefusal::DatabaseWithoutOutbox { annotation });
+        }
     };
     let streams = read_outbox_streams(streams)?;
-    let hint = "name the Secret with the key uri, and after a comma the one with ca.crt if that is \
-                another";
+    url.map(check_outbox_url).transpose()?;
+    let hint = "name the database's Secret as NAME or NAME/KEY, and after a comma the Secret with \
+                its CA if that is another";
     check_not_a_url(OUTBOX_SECRET, secrets, hint)?;
     let names = split_list(secrets);
-    check_names(OUTBOX_SECRET, &names, name_error, hint)?;
-    let (secret, ca_secret) = match names.as_slice() {
-        [secret] => (secret, None),
-        [secret, ca_secret] => (secret, Some(ca_secret)),
+    check_names(OUTBOX_SECRET, &names, secret_ref_error, hint)?;
+    let (secret, ca_secret) = match *names.as_slice() {
+        [secret] => (secret, split_key(secret).0),
+        [secret, ca_secret] => (secret, ca_secret),
         _ => return Err(refusal(OUTBOX_SECRET, secrets, hint)),
     };
     Ok(Some(OutboxRequest {
         streams,
-        secret: (*secret).to_owned(),
-        ca_secret: ca_secret.map(|name| (*name).to_owned()),
+        has_url_annotation: url.is_some(),
+        secret: SecretRef::new(secret),
+        ca_secret: SecretRef::new(ca_secret),
     }))
+}
+
+/// Refuses a URL that has a password, and any other kind of connection string, in which a password
+/// would go unnoticed. The pusher checks the rest of the URL.
+fn check_outbox_url(text: &str) -> Result<(), InjectionRefusal> {
+    let (scheme, rest) = text.split_once("://").unwrap_or_default();
+    if !matches!(scheme.split('+').next(), Some("postgresql" | "postgres")) {
+        return Err(InjectionRefusal::InvalidUrl);
+    }
+    // A password may contain any separator, so everything before the last @ counts.
+    let (credentials, _) = rest.rsplit_once('@').unwrap_or_default();
+    let is_password = |parameter: &str| {
+        let name = parameter.split_once('=').map(|(name, _)| name);
+        name.is_some_and(|it| it.eq_ignore_ascii_case("password"))
+    };
+    if credentials.contains(':') || rest.split(['?', '&']).any(is_password) {
+        return Err(InjectionRefusal::PasswordInUrl);
+    }
+    Ok(())
 }
 
 fn read_outbox_streams(text: &str) -> Result<Vec<String>, InjectionRefusal> {
@@ -344,16 +398,39 @@ fn stream_error(text: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns why `name` is not a valid object name, which consists of dot-separated DNS labels.
+/// Returns why `text` is neither the name of a Secret nor `NAME/KEY`.
+fn secret_ref_error(text: &str) -> Option<&'static str> {
+    let is_key = |key: &str| {
+        let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        (1..=SECRET_NAME_LEN_MAX).contains(&key.len())
+            && key.bytes().all(is_known)
+            && key != "."
+            && !key.starts_with("..")
+    };
+    let (name, key) = split_key(text);
+    let key_error = key.filter(|key| !is_key(key));
+    secret_name_error(name).or(key_error.map(|_| "has an invalid key after the \"/\""))
+}
+
+/// Returns why `name` is not the name of a Stream, a Subscription or a namespace.
 fn name_error(name: &str) -> Option<&'static str> {
+    let is_long = name.len() > NAME_LEN_MAX;
+    subdomain_error(name).or(is_long.then_some("is longer than 63 characters"))
+}
+
+fn secret_name_error(name: &str) -> Option<&'static str> {
+    let is_long = name.len() > SECRET_NAME_LEN_MAX;
+    subdomain_error(name).or(is_long.then_some("is longer than 253 characters"))
+}
+
+/// Returns why `name` does not consist of dot-separated DNS labels.
+fn subdomain_error(name: &str) -> Option<&'static str> {
     let is_known = |byte: u8| {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.'
     };
     let is_label = |part: &str| !part.is_empty() && !part.starts_with('-') && !part.ends_with('-');
     if !name.bytes().all(is_known) {
         Some("has characters other than a-z, 0-9, \"-\" and \".\"")
-    } else if name.len() > NAME_LEN_MAX {
-        Some("is longer than 63 characters")
     } else if !name.split('.').all(is_label) {
         Some("must have a letter or digit at both ends and around each dot")
     } else {
@@ -376,7 +453,7 @@ fn read_kafka(text: &str) -> Result<bool, InjectionRefusal> {
 
 fn read_secret_name(text: &str) -> Result<String, InjectionRefusal> {
     let hint = "use the name of one Secret in the pod's namespace";
-    check_names(HEADERS_SECRET, &[text], name_error, hint)?;
+    check_names(HEADERS_SECRET, &[text], secret_name_error, hint)?;
     Ok(text.to_owned())
 }
 
@@ -837,8 +914,9 @@ mod tests {
             );
         }
         let all = "annotation pyramid.dev/appendwxyz is unknown and ignored; valid names: \
-             subscriptions, append, kafka, outbox, outbox-secret, inject, readiness, headers-secret, \
-             pusher-cpu-request, pusher-cpu-limit, pusher-memory-request, pusher-memory-limit";
+             subscriptions, append, kafka, outbox, outbox-secret, outbox-url, inject, readiness, \
+             headers-secret, pusher-cpu-request, pusher-cpu-limit, pusher-memory-request, \
+             pusher-memory-limit";
         assert_eq!(unknown_annotation_warning("pyramid.dev/appendwxyz"), all);
     }
 }

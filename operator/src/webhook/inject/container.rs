@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use pyramid_crds::annotation::OUTBOX_URL;
 use pyramid_crds::quantity::Quantity;
 use pyramid_protocol::bootstrap::{CONFIG_MAP, ISSUER_AUDIENCE};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::annotations::{InjectionRequest, OutboxRequest, ResourceOverride};
+use super::annotations::{InjectionRequest, OutboxRequest, ResourceOverride, SecretRef};
 use super::refusal::{APPEND_PORT, InjectionRefusal, KAFKA_PORT, OPS_PORT, PUSHER_CONTAINER};
 use crate::settings;
 
@@ -26,7 +27,7 @@ const NO_TOKEN_VOLUME: &str = "pyramid-no-token";
 /// The Secret with request headers, if the Pod names one.
 const HEADERS_VOLUME: &str = "pyramid-headers";
 const HEADERS_DIR: &str = "/var/run/pyramid/headers";
-/// The URL and the CA of the outbox's database, if the Pod has an outbox.
+/// The URL, the credentials and the CA of the outbox's database, if the Pod has an outbox.
 const OUTBOX_VOLUME: &str = "pyramid-outbox";
 const OUTBOX_DIR: &str = pyramid_protocol::outbox::POD_SECRET_DIRECTORY;
 /// The names of the injected volumes.
@@ -311,16 +312,30 @@ pub(super) fn volumes(requested: &InjectionRequest) -> Vec<Value> {
     volumes
 }
 
-/// Projects only two keys, because a CA's Secret can also have its private key.
+/// Projects only the keys that the pusher reads, because a Secret can also have a superuser's
+/// password or a CA's private key. The pusher's files have fixed names, whichever keys they come from.
 ///
 /// A missing Secret or key does not keep the application from starting, and the kubelet adds it
 /// later. The files keep the default mode, since the pusher cannot rely on an `fsGroup`.
 fn outbox_volume(outbox: &OutboxRequest) -> Value {
-    let source = |name: &str, key: &str| {
-        let items = json!([{ "key": key, "path": key }]);
-        json!({ "secret": { "name": name, "items": items, "optional": true } })
+    let source = |secret: &SecretRef, file: &str| {
+        let key = secret.key.as_deref().unwrap_or(file);
+        let items = json!([{ "key": key, "path": file }]);
+        json!({ "secret": { "name": secret.name, "items": items, "optional": true } })
     };
-    let ca_secret = outbox.ca_secret.as_ref().unwrap_or(&outbox.secret);
-    let sources = [source(&outbox.secret, "uri"), source(ca_secret, "ca.crt")];
+    let mut sources = Vec::new();
+    if outbox.has_url_annotation {
+        let field = json!({ "fieldPath": format!("metadata.annotations['{OUTBOX_URL}']") });
+        let items = json!([{ "path": "uri", "fieldRef": field }]);
+        sources.push(json!({ "downwardAPI": { "items": items } }));
+        // A password under another key may belong to another user than the Secret's `username`.
+        if outbox.secret.key.is_none() {
+            sources.push(source(&outbox.secret, "username"));
+        }
+        sources.push(source(&outbox.secret, "password"));
+    } else {
+        sources.push(source(&outbox.secret, "uri"));
+    }
+    sources.push(source(&outbox.ca_secret, "ca.crt"));
     json!({ "name": OUTBOX_VOLUME, "projected": { "sources": sources } })
 }

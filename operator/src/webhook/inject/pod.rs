@@ -23,6 +23,8 @@ pub(super) struct PodView<'a> {
     pub(super) runs_as_root: bool,
     pub(super) service_account: &'a str,
     pub(super) grace_seconds: Option<u64>,
+    /// Whether the Pod ends when its containers exit, as the Pod of a Job does.
+    pub(super) runs_to_completion: bool,
     pub(super) has_init_containers: bool,
     pub(super) init_containers: Vec<ContainerView<'a>>,
     pub(super) containers: Vec<ContainerView<'a>>,
@@ -87,6 +89,10 @@ impl<'a> PodView<'a> {
             grace_seconds: spec
                 .get("terminationGracePeriodSeconds")
                 .and_then(Value::as_u64),
+            runs_to_completion: matches!(
+                get_string(spec, "restartPolicy"),
+                Some("Never" | "OnFailure")
+            ),
             has_init_containers: init_containers.is_some(),
             init_containers: init_containers.unwrap_or_default(),
             containers: containers(spec, "containers")?.unwrap_or_default(),

@@ -1,7 +1,7 @@
 //! The reserved names, ports and limits that a Pod must respect, and the refusals that explain
 //! each violation to the user.
 
-use pyramid_crds::annotation::{APPEND, OUTBOX, OUTBOX_SECRET, SUBSCRIPTIONS};
+use pyramid_crds::annotation::{APPEND, OUTBOX, OUTBOX_SECRET, OUTBOX_URL, SUBSCRIPTIONS};
 
 use crate::metrics::ReviewOutcome;
 
@@ -107,18 +107,30 @@ pub(crate) enum InjectionRefusal {
         annotation: &'static str,
         hint: &'static str,
     },
+    /// The outbox's URL has another form. It may contain a password, so it is not quoted.
+    #[error(
+        "annotation {OUTBOX_URL} is not a PostgreSQL URL; use postgresql://USER@HOST:PORT/DATABASE, \
+         without a password"
+    )]
+    InvalidUrl,
+    /// Every user who may list Pods can read their annotations.
+    #[error(
+        "annotation {OUTBOX_URL} has a password, which everyone who can read the workload can see; \
+         change that password, and keep it only in the Secret of {OUTBOX_SECRET}"
+    )]
+    PasswordInUrl,
     /// The outbox has no database.
     #[error(
-        "annotation {OUTBOX} needs {OUTBOX_SECRET}; add it with the name of the Secret whose key uri \
-         has the database's URL"
+        "annotation {OUTBOX} needs {OUTBOX_SECRET}; add it with the name of the Secret that has \
+         the database's URL or password"
     )]
     OutboxWithoutSecret,
     /// The outbox has no Streams, so its rows would never be sent.
     #[error(
-        "annotation {OUTBOX_SECRET} needs {OUTBOX}; add it with the Streams that the application \
-         publishes to, or remove both"
+        "annotation {annotation} needs {OUTBOX}; add it with the Streams that the application \
+         publishes to, or remove {annotation}"
     )]
-    SecretWithoutOutbox,
+    DatabaseWithoutOutbox { annotation: &'static str },
     /// The annotations are present but empty.
     #[error(
         "{SUBSCRIPTIONS} and {APPEND} are empty; list a Subscription or a Stream, or remove the \
@@ -160,7 +172,9 @@ impl InjectionRefusal {
             | Self::EmptyName { .. }
             | Self::ConnectionString { .. }
             | Self::OutboxWithoutSecret
-            | Self::SecretWithoutOutbox => ReviewOutcome::Annotation,
+            | Self::InvalidUrl
+            | Self::PasswordInUrl
+            | Self::DatabaseWithoutOutbox { .. } => ReviewOutcome::Annotation,
             Self::TooManySubscriptions { .. }
             | Self::TooManyAppends { .. }
             | Self::TooManyOutboxStreams { .. } => ReviewOutcome::TooMany,

@@ -781,11 +781,118 @@ fn outbox_mounts_two_keys_only_in_the_pusher() {
     }
 }
 
+fn outbox_pod_with_url(secrets: &str, url: &str) -> Value {
+    let mut pod = outbox_pod("orders", secrets);
+    pod["metadata"]["annotations"]["pyramid.dev/outbox-url"] = json!(url);
+    pod
+}
+
+/// Returns each file of the outbox's volume as `FILE=SECRET/KEY` or `FILE=FIELD`.
+fn outbox_files(pod: &Value) -> String {
+    let injected = injected_pod(pod);
+    let volume = injected["spec"]["volumes"].as_array().unwrap().last();
+    let sources = volume.unwrap()["projected"]["sources"].as_array().unwrap();
+    let file = |source: &Value| {
+        let (secret, field) = (&source["secret"], &source["downwardAPI"]["items"][0]);
+        let item = &secret["items"][0];
+        match secret.is_null() {
+            true => format!("{}={}", field["path"], field["fieldRef"]["fieldPath"]),
+            false => format!("{}={}/{}", item["path"], secret["name"], item["key"]),
+        }
+    };
+    let files: Vec<_> = sources.iter().map(file).collect();
+    files.join(" ").replace('"', "")
+}
+
+#[test]
+fn outbox_reads_the_url_and_the_ca_from_any_key() {
+    for (secrets, expected) in [
+        ("db/DATABASE_URL", "uri=db/DATABASE_URL ca.crt=db/ca.crt"),
+        ("db/a-url,ca", "uri=db/a-url ca.crt=ca/ca.crt"),
+        ("db,ca/bundle.pem", "uri=db/uri ca.crt=ca/bundle.pem"),
+    ] {
+        assert_eq!(outbox_files(&outbox_pod("orders", secrets)), expected);
+    }
+}
+
+#[test]
+fn url_annotation_takes_the_credentials_from_the_secret() {
+    for (secrets, expected) in [
+        (
+            "db",
+            "username=db/username password=db/password ca.crt=db/ca.crt",
+        ),
+        (
+            "db,ca",
+            "username=db/username password=db/password ca.crt=ca/ca.crt",
+        ),
+        ("db/admin", "password=db/admin ca.crt=db/ca.crt"),
+    ] {
+        let files = outbox_files(&outbox_pod_with_url(secrets, "postgresql://db/shop"));
+        let url = "uri=metadata.annotations['pyramid.dev/outbox-url']";
+        assert_eq!(files, format!("{url} {expected}"));
+    }
+}
+
+#[test]
+fn url_annotation_with_a_password_is_refused_unquoted() {
+    for url in [
+        "postgres://app@db:5432/shop?sslmode=require&sslpassword=",
+        "postgresql+psycopg://[::1]:5432,db/password",
+    ] {
+        assert!(is_injected(&outbox_pod_with_url("db", url)), "{url}");
+    }
+    for (url, expected) in [
+        ("postgresql://app:hunter2@db/shop", "has a password"),
+        ("postgresql://app:1/?@hunter2@db/shop", "has a password"),
+        ("postgresql://db?password=hunter2", "has a password"),
+        ("postgresql://db?user=a&Password=hunter2", "has a password"),
+        ("host=db password=hunter2", "is not a PostgreSQL URL"),
+        ("jdbc:postgresql://db?password=hunter2", "is not a"),
+        ("", "is not a PostgreSQL URL"),
+    ] {
+        let message = refusal_message(&outbox_pod_with_url("db", url));
+        assert!(message.contains(expected), "{message}");
+        assert!(!message.contains("hunter2"), "{message}");
+    }
+}
+
+#[test]
+fn secret_names_and_keys_have_at_most_253_characters() {
+    let pods = |text: &str| {
+        let mut with_headers = outbox_pod("orders", "db");
+        with_headers["metadata"]["annotations"]["pyramid.dev/headers-secret"] = json!(text);
+        let secrets = [text.to_owned(), format!("db,{text}"), format!("db/{text}")];
+        let [name, ca_name, key] = secrets.map(|it| outbox_pod("orders", &it));
+        [with_headers, name, ca_name, key]
+    };
+    assert!(pods(&"a".repeat(253)).iter().all(is_injected));
+    let [names @ .., key] = pods(&"a".repeat(254)).map(|it| refusal_message(&it));
+    for message in names {
+        assert!(message.contains("longer than 253 characters"), "{message}");
+    }
+    assert!(key.contains("has an invalid key"), "{key}");
+}
+
+#[test]
+fn only_the_outbox_of_a_job_runs_to_completion() {
+    let variable = json!({ "name": "PYRAMID_RUNS_TO_COMPLETION", "value": "true" });
+    let has_variable = |policy: Option<&str>| {
+        let mut pod = outbox_pod("orders", "db");
+        pod["spec"]["restartPolicy"] = json!(policy);
+        let env = &injected_pod(&pod)["spec"]["initContainers"][0]["env"];
+        env.as_array().unwrap().contains(&variable)
+    };
+    let policies = [None, Some("Always"), Some("OnFailure"), Some("Never")];
+    assert_eq!(policies.map(has_variable), [false, false, true, true]);
+}
+
 #[test]
 fn each_outbox_annotation_needs_the_other() {
     for (annotation, expected) in [
         ("pyramid.dev/outbox", "needs pyramid.dev/outbox-secret; "),
         ("pyramid.dev/outbox-secret", "needs pyramid.dev/outbox; "),
+        ("pyramid.dev/outbox-url", "url needs pyramid.dev/outbox; "),
     ] {
         let annotations = json!({ "pyramid.dev/append": "*", annotation: "a" });
         let spec = json!({ "containers": [{ "name": "app" }] });
@@ -805,9 +912,12 @@ fn invalid_outbox_is_refused_without_quoting_a_url() {
         (url, "db", "outbox looks like a connection URL"),
         ("a", url, "outbox-secret looks like a connection URL"),
         ("a", "host=db password=hunter2", "looks like a connection"),
-        ("a", "", "name the Secret with the key uri"),
-        ("a", "b,c,d", "name the Secret with the key uri"),
-        ("a", "other/db", "contains the name \"other/db\""),
+        ("a", "", "name the database's Secret"),
+        ("a", "b,c,d", "name the database's Secret"),
+        ("a", "/uri", "contains the name \"/uri\""),
+        ("a", "db/", "has an invalid key"),
+        ("a", "db/..data", "has an invalid key"),
+        ("a", "shop/db/uri", "has an invalid key"),
     ] {
         let message = refusal_message(&outbox_pod(streams, secrets));
         assert!(message.contains(expected), "{message}");

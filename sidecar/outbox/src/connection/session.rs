@@ -16,7 +16,7 @@ use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::{AsyncMessage, Client, Config, SimpleQueryMessage, SimpleQueryRow};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::settings::Settings;
+use super::settings::{PASSWORD_ADVICE, Settings};
 use super::url::Server;
 use super::{cause, tls};
 
@@ -251,8 +251,13 @@ impl Session {
                 }
                 Err(error) => error,
             };
-            reasons.push(tls::explain(&error).unwrap_or_else(|| describe(&error)));
             cause = cause::of_login(&error, config.get_password().is_some());
+            let reason = tls::explain(&error).unwrap_or_else(|| describe(&error));
+            // The driver refuses a login by itself only if it has no password to send.
+            reasons.push(match (cause, error.code()) {
+                (OutboxCause::LoginRefused, None) => format!("{reason}: {PASSWORD_ADVICE}"),
+                (_, _) => reason,
+            });
             is_out_of_service |= error.code() == Some(&SqlState::CANNOT_CONNECT_NOW);
             // The next attempt switches TLS on or off, which can help only if TLS or pg_hba.conf was
             // the obstacle.

@@ -1,15 +1,18 @@
-//! Reads the URL of the database, and the certificates that the pusher trusts.
+//! Reads the URL and the credentials of the database, and the certificates that the pusher trusts.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+use pyramid_protocol::outbox::POD_SECRET_DIRECTORY;
 use pyramid_runtime::input;
 
 use super::url::{RootCertificates, Url};
 
 pub(super) const CA_ADVICE: &str = "put the database's CA into the key ca.crt of a Secret in pyramid.dev/outbox-secret (with CloudNativePG, add the Secret CLUSTER-ca), or outside Kubernetes set sslrootcert=FILE in the URL";
 
-/// The limit of a file with a URL or with certificates.
+pub(super) const PASSWORD_ADVICE: &str = "put the password into the URL, or into the key password of the Secret if the Pod has pyramid.dev/outbox-url; check that pyramid.dev/outbox-secret names an existing Secret and key";
+
+/// The limit of a file with a URL, a credential or certificates.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Where the URL of the database comes from.
@@ -17,8 +20,16 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 pub enum Source {
     /// The URL itself.
     Url(String),
-    /// A directory with the file `uri`, and optionally `ca.crt`. Both may change at any time.
+    /// A directory with the file `uri`, and optionally `ca.crt`. If the URL has no password, the files
+    /// `password` and `username` complete it. All files may change at any time.
     Directory(PathBuf),
+}
+
+impl Source {
+    /// Returns whether this is the volume that the operator has added to a Pod.
+    pub(crate) fn is_in_pod(&self) -> bool {
+        matches!(self, Self::Directory(it) if it == Path::new(POD_SECRET_DIRECTORY))
+    }
 }
 
 impl fmt::Debug for Source {
@@ -56,14 +67,20 @@ impl Settings {
             Source::Directory(directory) => {
                 let Some(text) = read_file(&directory.join("uri")).await? else {
                     return Err(format!(
-                        "the database URL is missing from {}: pyramid.dev/outbox-secret must name an existing Secret with the key uri",
+                        "the database URL is missing from {}: pyramid.dev/outbox-secret must name an existing Secret with the key uri, or another key as NAME/KEY; if the Secret has only a password, add pyramid.dev/outbox-url",
                         directory.display()
                     ));
                 };
                 secret_ca = read_file(&directory.join("ca.crt")).await?;
-                Url::parse(&text).map_err(invalid)?
+                let mut url = Url::parse(&text).map_err(invalid)?;
+                add_credentials(&mut url, directory).await?;
+                url
             }
         };
+        // The driver would use the name of the system's user, which a Pod does not have.
+        if source.is_in_pod() && url.login.get_user().is_none() {
+            return Err("the database's user is missing: name it in the URL, or check that pyramid.dev/outbox-secret names an existing Secret with the keys username and password".to_owned());
+        }
         let ca = match (secret_ca, &url.roots) {
             _ if !url.may_use_tls() => None,
             // ca.crt wins over sslrootcert. If the application shares this URL, sslrootcert names a
@@ -86,6 +103,31 @@ impl Settings {
         };
         Ok(Self { url, ca })
     }
+}
+
+/// Completes a URL that has no password. The file `username` wins over the URL's user, because the
+/// password belongs to that name, and some rotations change both.
+async fn add_credentials(url: &mut Url, directory: &Path) -> Result<(), String> {
+    if url.login.get_password().is_none()
+        && let Some(password) = read_credential(&directory.join("password")).await?
+    {
+        url.login.password(password);
+        if let Some(user) = read_credential(&directory.join("username")).await? {
+            url.login.user(user);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the content of a file that is not empty, without the line end that `echo` and editors add.
+/// All other characters count, also spaces.
+async fn read_credential(path: &Path) -> Result<Option<String>, String> {
+    let text = read_file(path).await?.unwrap_or_default();
+    let line = text
+        .strip_suffix("\r\n")
+        .or_else(|| text.strip_suffix('\n'));
+    let value = line.unwrap_or(&text);
+    Ok((!value.is_empty()).then(|| value.to_owned()))
 }
 
 /// Returns the content of a file, if it exists.
@@ -114,7 +156,7 @@ mod tests {
         let write = |name, text| std::fs::write(directory.path().join(name), text).unwrap();
 
         let error = Settings::read(&source).await.err().unwrap();
-        assert!(error.ends_with("Secret with the key uri"), "{error}");
+        assert!(error.contains("Secret with the key uri"), "{error}");
 
         write("uri", "postgresql://app:old@db?sslrootcert=/missing.pem\n");
         let error = Settings::read(&source).await.err().unwrap();
@@ -133,6 +175,52 @@ mod tests {
 
         write("uri", "postgresql://app:new@db?sslrootcert=/missing.pem\n");
         assert!(Settings::read(&source).await.unwrap() != first);
+    }
+
+    /// Returns the user and the password of a directory with these files.
+    async fn login(uri: &str, username: Option<&str>, password: Option<&str>) -> String {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, text) in [
+            ("uri", Some(uri)),
+            ("username", username),
+            ("password", password),
+        ] {
+            if let Some(text) = text {
+                std::fs::write(directory.path().join(name), text).unwrap();
+            }
+        }
+        let source = Source::Directory(directory.path().to_owned());
+        let login = Settings::read(&source).await.unwrap().url.login;
+        let password = String::from_utf8_lossy(login.get_password().unwrap_or(b"-"));
+        format!("{}|{password}", login.get_user().unwrap_or("-"))
+    }
+
+    #[tokio::test]
+    async fn files_complete_only_a_url_without_a_password() {
+        for (uri, username, password, expected) in [
+            ("postgres://db", Some("b"), Some("new"), "b|new"),
+            ("postgres://a@db", Some("b\n"), Some("new"), "b|new"),
+            ("postgres://a@db", None, Some("new"), "a|new"),
+            ("postgres://a@db", Some(""), Some("new"), "a|new"),
+            ("postgres://a@db", Some("b"), None, "a|-"),
+            ("postgres://a:old@db", Some("b"), Some("new"), "a|old"),
+        ] {
+            assert_eq!(login(uri, username, password).await, expected, "{uri}");
+        }
+    }
+
+    #[tokio::test]
+    async fn password_loses_only_its_last_line_end() {
+        for (text, expected) in [
+            (" %40@:/?\u{e9}\t \n", " %40@:/?\u{e9}\t "),
+            ("a\r\n", "a"),
+            ("a\nb\n\n", "a\nb\n"),
+            ("a\r", "a\r"),
+            ("\n", "-"),
+        ] {
+            let found = login("postgres://a@db", None, Some(text)).await;
+            assert_eq!(found, format!("a|{expected}"));
+        }
     }
 
     #[tokio::test]

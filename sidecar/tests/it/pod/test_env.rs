@@ -198,6 +198,7 @@ impl TestEnv {
             local: ANY_PORT,
             kafka: None,
             outbox: None,
+            runs_to_completion: false,
             ops: ANY_PORT,
             readiness: Readiness::CaughtUp,
             pod_ip: [127, 0, 0, 1].into(),
