@@ -13,7 +13,7 @@ import psycopg
 from fixtures import HOST, PORTS, PgBouncer, PostgreSQL, TestCase
 from harness import RECIPES, ROOT
 
-GUIDE = (ROOT / "docs/guides/outbox.md").read_text()
+GUIDE = "".join((ROOT / f"docs/guides/{it}.md").read_text() for it in ["outbox", "maintain-the-outbox", "fix-the-outbox"])
 OUTBOX_TABLES = ", ".join(f"pyramid_outbox{it}" for it in ["", "_batches", "_lost", "_queue", "_settings", "_streams"])
 TO_CONSUMER = "--subscriptions=totals=http://127.0.0.1:8081/"
 CANNOT_SEND = "the outbox cannot send"

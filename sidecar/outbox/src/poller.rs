@@ -671,7 +671,7 @@ impl<'a> Poller<'a> {
             tracing::warn!(
                 stream,
                 remedy,
-                guide = "docs/guides/outbox.md#rows-for-another-stream",
+                guide = "docs/guides/fix-the-outbox.md#rows-for-another-stream",
                 "rows wait for a stream that this outbox does not send"
             );
         }

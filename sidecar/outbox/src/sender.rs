@@ -670,7 +670,7 @@ fn log_end_of_search(stream: &str, lost_count: u64) {
         tracing::warn!(
             stream,
             records = lost_count,
-            guide = "docs/guides/outbox.md#deal-with-lost-transactions",
+            guide = "docs/guides/fix-the-outbox.md#deal-with-lost-transactions",
             "the database has lost the transactions of records, which pyramid_outbox_lost lists"
         );
     }

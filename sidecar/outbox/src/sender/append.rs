@@ -88,7 +88,7 @@ impl Sender<'_> {
                     let command = review_command(route);
                     tracing::warn!(
                         stream,
-                        guide = "docs/guides/outbox.md#review-withheld-rows",
+                        guide = "docs/guides/fix-the-outbox.md#review-withheld-rows",
                         "a handler has published rows a second time, which the outbox withholds"
                     );
                     log_commands!(Level::WARN, [command], stream);
