@@ -167,7 +167,7 @@ impl<'a> Database<'a> {
         self.query("CREATE ROLE app LOGIN PASSWORD 'tea'; SELECT pg_reload_conf()")
             .await?;
 
-        let server = SocketAddr::new(address, 5432);
+        let server = self.server().await?;
         let app = json!({
             "apiVersion": "v1", "kind": "Secret", "metadata": {"name": format!("{name}-app")},
             "type": "kubernetes.io/basic-auth",
@@ -182,6 +182,18 @@ impl<'a> Database<'a> {
             "stringData": {"ca.crt": ca.pem(), "ca.key": ca.key().serialize_pem()},
         });
         Ok([app, authority])
+    }
+
+    /// Appends a rule to `pg_hba.conf`.
+    pub(super) async fn allow(&self, rule: &str) -> anyhow::Result<()> {
+        self.shell(r#"echo "$0" >>/data/db/pg_hba.conf"#, &[rule])
+            .await?;
+        self.query("SELECT pg_reload_conf()").await.map(drop)
+    }
+
+    /// Returns the address that the server's certificate names, with the port.
+    pub(super) async fn server(&self) -> anyhow::Result<SocketAddr> {
+        Ok(SocketAddr::new(self.address().await?, 5432))
     }
 
     async fn address(&self) -> anyhow::Result<IpAddr> {

@@ -301,6 +301,8 @@ impl<'a> Services<'a> {
         let pod = &mut template["spec"];
         pod["serviceAccountName"] = json!("default");
         pod["restartPolicy"] = json!("Never");
+        // The pusher of a Job retries for all but 5 s of this time.
+        pod["terminationGracePeriodSeconds"] = json!(12);
         pod["containers"][0]["command"][2] = json!(
             r#"set -- /usr/lib/postgresql/*/bin/psql; "$1" -X "$DATABASE_URL" -c 'SELECT sell()'"#
         );
