@@ -36,6 +36,7 @@ async fn example_manifests_are_accepted() {
         "external-secrets",
         "gitops",
         "outside-producers",
+        "private-metrics",
     ];
     let files = directories
         .iter()
@@ -58,7 +59,7 @@ async fn example_manifests_are_accepted() {
             accepted += 1;
         }
     }
-    assert_eq!(accepted, 9);
+    assert_eq!(accepted, 10);
 }
 
 #[tokio::test]

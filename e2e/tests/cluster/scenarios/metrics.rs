@@ -1,4 +1,5 @@
-//! Scrapes the metrics of Pods through the API server's proxy.
+//! Scrapes the metrics of Pods through a forwarded port. The NetworkPolicies do not admit the API
+//! server's proxy.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
@@ -84,16 +85,30 @@ impl<'a> PodMetrics<'a> {
     }
 
     async fn text(&self) -> anyhow::Result<String> {
+        let text = self.get("/metrics").await?;
+        ensure!(
+            text.contains("# TYPE "),
+            "{self:?} has no metrics: {text:?}"
+        );
+        Ok(text)
+    }
+
+    /// Returns the body of a successful response from this port.
+    pub(crate) async fn get(&self, path: &str) -> anyhow::Result<String> {
         let Self {
             cluster,
             namespace,
             pod,
             port,
         } = self;
-        let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}:{port}/proxy/metrics");
-        let text = cluster.kubectl(&["get", "--raw", &path]).await?;
-        ensure!(text.contains("# TYPE "), "{path} has no metrics: {text:?}");
-        Ok(text)
+        // The first line is `Forwarding from ADDRESS -> PORT`.
+        let script = format!(
+            r#"exec 3< <(exec kubectl port-forward --address=127.0.0.1 -n {namespace} {pod} :{port})
+            trap "kill $! 2>/dev/null || true" EXIT
+            read -r _ _ address _ <&3
+            curl --silent --show-error --fail --max-time 60 "http://$address{path}""#
+        );
+        cluster.shell(&script).await
     }
 }
 

@@ -219,9 +219,7 @@ impl<'a> LostWriter<'a> {
     }
 
     async fn is_ready(self) -> bool {
-        let &Shop { cluster, namespace } = self.system;
-        let path = format!("/api/v1/namespaces/{namespace}/pods/{POD}:7403/proxy/readyz");
-        cluster.kubectl(&["get", "--raw", &path]).await.is_ok()
+        self.metrics().get("/readyz").await.is_ok()
     }
 
     /// Returns the name of the volume that the claim is bound to.
