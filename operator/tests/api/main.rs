@@ -14,6 +14,7 @@ mod authority;
 mod chart;
 mod clouds;
 mod examples;
+mod install_check;
 mod issuer;
 mod lease;
 mod program;

@@ -1,26 +1,29 @@
 //! `pyramid install-check`: diagnoses a Pyramid installation and suggests a fix for each problem.
 
+mod alerts;
 mod disruptions;
+mod injection;
 mod outboxes;
 mod pods;
 mod pushers;
 mod round_trip;
+mod senders;
 mod subscriptions;
 mod update;
+mod workloads;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::bail;
-use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Api;
-use kube::api::{ApiResource, DynamicObject, ListParams, PostParams};
+use kube::api::ListParams;
 use pyramid_crds::condition::{find, reasons, types};
-use pyramid_crds::{Writer, annotation, dry_run, writer};
+use pyramid_crds::{Writer, annotation, writer};
 use pyramid_protocol::bootstrap::CONFIG_MAP;
 use pyramid_runtime::duration;
 use pyramid_telemetry::commands::{complete, complete_command};
@@ -35,7 +38,7 @@ use crate::cluster::{
     install_command, is_missing_crd, user,
 };
 use crate::exit::ProblemsError;
-use crate::output::{Output, OutputFormat, ignore_closed};
+use crate::output::{Output, OutputFormat, ignore_closed, print_notice};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -44,9 +47,11 @@ Examples:
   pyramid install-check --wait 15m
   pyramid install-check --output json | jq .fix
 
-Checks the CRDs, operator, webhook, certificate issuer, Writers and your RBAC permissions, as
-well as the streams, outboxes, subscriptions and Pods in the namespace. It changes nothing.
-Exits with code 3 if any check fails, and with 1 if the checks cannot run.")]
+Checks the CRDs, operator, webhook, certificate issuer, Writers, alerts and your RBAC
+permissions, as well as the streams, outboxes, subscriptions, workloads and Pods in the namespace.
+It changes nothing. A check that cannot run is shown as skipped.
+Exits with code 3 if any check fails. Exits with 1 if the checks cannot run, or if it stays unknown
+whether a Pod with a pusher can start, or whether a Job's outbox has a lasting sender.")]
 pub(crate) struct Args {
     /// First wait up to this long, such as 15m, until the Writers of the namespace and of the
     /// release namespace have finished their updates. Fails at once if one is stalled or paused.
@@ -73,8 +78,10 @@ pub(crate) struct Args {
 #[serde(rename_all = "lowercase")]
 enum CheckStatus {
     Ok,
-    /// The result is informational, or the caller lacks the permission to run the check.
+    /// The check found something that may be intended.
     Info,
+    /// The check could not run, for example because the caller lacks a permission.
+    Skipped,
     Failed,
 }
 
@@ -107,6 +114,13 @@ impl CheckFinding {
         }
     }
 
+    fn skipped(check: &'static str, message: impl Into<String>) -> Self {
+        Self {
+            state: CheckStatus::Skipped,
+            ..Self::info(check, message)
+        }
+    }
+
     fn failed(check: &'static str, message: impl Into<String>, fix: String) -> Self {
         Self {
             check,
@@ -126,6 +140,7 @@ impl CheckFinding {
         let state = match state {
             CheckStatus::Ok => "ok",
             CheckStatus::Info => "info",
+            CheckStatus::Skipped => "skipped",
             CheckStatus::Failed => "FAILED",
         };
         let fix = fix.as_ref().map(|command| format!("{:23}-> {command}", ""));
@@ -151,11 +166,15 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         ..
     } = &checker;
     let failed = Cell::new(0_u64);
+    let skipped = RefCell::new(BTreeSet::new());
     let mut report = |findings: Vec<CheckFinding>| -> anyhow::Result<()> {
         for mut finding in findings {
             finding.message = complete(&finding.message);
             finding.fix = finding.fix.as_deref().map(complete_command);
             failed.set(failed.get() + u64::from(finding.state == CheckStatus::Failed));
+            if finding.state == CheckStatus::Skipped {
+                skipped.borrow_mut().insert(finding.check);
+            }
             ignore_closed(match output.format() {
                 OutputFormat::Text => finding.to_text().iter().try_for_each(|it| output.line(it)),
                 OutputFormat::Json => output.json(&finding),
@@ -172,7 +191,10 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         }
         report(vec![checker.check_operator().await])?;
         report(checker.check_root().await.into_iter().collect())?;
-        report(checker.check_injection(injected_namespace.as_deref()).await)?;
+        report(match &injected_namespace {
+            Some(namespace) => checker.require_injection(namespace).await,
+            None => Box::pin(checker.check_applications()).await,
+        })?;
         report(checker.check_disruptions().await)?;
         // These roles are for users, who connect through the API server.
         if !cluster.is_in_pod {
@@ -180,6 +202,7 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         }
         report(vec![checker.check_issuer().await])?;
         report(checker.check_writers().await)?;
+        report(vec![checker.check_alerts().await])?;
         // If the Pods cannot be listed, the check of disruptions has already reported that.
         let pushers = pushers::list(cluster).await.unwrap_or_default();
         report(checker.check_streams(&pushers).await)?;
@@ -189,14 +212,35 @@ pub(crate) async fn run(args: Args, output: &mut Output) -> anyhow::Result<()> {
         // Without a working operator and Writer, the Stream could not be deleted again.
         report(vec![match failed.get() {
             0 => Box::pin(round_trip::check(cluster)).await,
-            _ => CheckFinding::info(round_trip::CHECK_NAME, "skipped: another check failed"),
+            _ => CheckFinding::skipped(round_trip::CHECK_NAME, "another check failed"),
         }])?;
     }
-    let failed = failed.get();
+    let has_applications = cluster.namespace != *system_namespace;
+    conclude(failed.get(), &skipped.take(), has_applications)
+}
+
+/// Turns the results into the exit code. Only administrators may run every check, so most skipped
+/// checks cause only a notice. Those that say whether the applications can work must have run.
+fn conclude(failed: u64, skipped: &BTreeSet<&str>, has_applications: bool) -> anyhow::Result<()> {
     if failed > 0 {
         bail!(ProblemsError(format!(
             "{failed} of the checks failed; see above"
         )));
+    }
+    for (check, question) in [
+        (injection::CHECK_NAME, "a Pod with a pusher can start"),
+        (
+            senders::CHECK_NAME,
+            "each Job's outbox has a lasting sender",
+        ),
+    ] {
+        if has_applications && skipped.contains(check) {
+            bail!("no check failed, but it is unknown whether {question}; see \"{check}\" above");
+        }
+    }
+    if !skipped.is_empty() {
+        let names = Vec::from_iter(skipped.iter().copied()).join(", ");
+        print_notice(&format!("no check failed, but these were skipped: {names}"));
     }
     Ok(())
 }
@@ -207,12 +251,6 @@ const OPERATOR_DEPLOYMENT: &str = "pyramid-operator";
 const CA_SECRET: &str = "pyramid-ca";
 /// The name of the container that the webhook injects.
 const PUSHER_CONTAINER: &str = "pyramid-pusher";
-/// The webhook name, as it appears in API server errors.
-const WEBHOOK_NAME: &str = "inject.pyramid.dev";
-/// The name of the MutatingWebhookConfiguration.
-const WEBHOOK_CONFIGURATION: &str = "pyramid-sidecar-injector";
-/// The admission policy that rejects annotated Pods if the webhook was not called.
-const ADMISSION_POLICY: &str = "pyramid-pusher-present";
 /// The conditions of a healthy Writer, with their status.
 const WRITER_CONDITIONS: [(&str, &str); 5] = [
     (types::READY, "True"),
@@ -343,7 +381,7 @@ impl InstallChecker {
             Ok(secret) => secret?,
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 let message = format!("only checked for those who may read Secret {CA_SECRET}");
-                return Some(CheckFinding::info(CHECK_NAME, message));
+                return Some(CheckFinding::skipped(CHECK_NAME, message));
             }
             Err(error) => return Some(self.skipped_finding(CHECK_NAME, &error)),
         };
@@ -357,26 +395,28 @@ impl InstallChecker {
             .then(|| CheckFinding::failed(CHECK_NAME, status, fix))
     }
 
-    /// Checks that the webhook injects pushers in the `required` namespace. Without one, it checks
-    /// the webhook in the selected namespace, and then the Pods if it injects pushers there.
-    async fn check_injection(&self, required: Option<&str>) -> Vec<CheckFinding> {
-        let mut webhook = self
-            .check_webhook(required.unwrap_or(&self.cluster.namespace))
-            .await;
-        if let Some(namespace) = required {
-            if webhook.state == CheckStatus::Info {
-                webhook.state = CheckStatus::Failed;
-                webhook.fix = Some(format!("kubectl describe namespace {namespace}"));
-            }
-            return vec![webhook];
+    /// Checks that the Pods of the selected namespace can start with a pusher, that the existing ones
+    /// have a pusher, and that its Jobs have lasting senders.
+    async fn check_applications(&self) -> Vec<CheckFinding> {
+        let namespace = &self.cluster.namespace;
+        if *namespace == self.system_namespace {
+            return self.check_injection(namespace, &[]).await;
         }
-        if webhook.state != CheckStatus::Ok {
-            return vec![webhook];
+        let workloads = workloads::list(&self.cluster).await;
+        let known = workloads.as_deref().unwrap_or_default();
+        let mut findings = self.check_injection(namespace, known).await;
+        // The check of injection has only this state for a namespace that is excluded from it.
+        if findings.iter().all(|it| it.state != CheckStatus::Info) {
+            let pods = pods::check(&self.cluster).await;
+            findings.extend(
+                pods.unwrap_or_else(|error| vec![self.skipped_finding(pods::CHECK_NAME, &error)]),
+            );
         }
-        let pods = pods::check(&self.cluster).await;
-        let pods =
-            pods.unwrap_or_else(|error| vec![self.skipped_finding(pods::CHECK_NAME, &error)]);
-        [webhook].into_iter().chain(pods).collect()
+        match &workloads {
+            Ok(workloads) => findings.extend(senders::check(namespace, workloads)),
+            Err(error) => findings.push(self.skipped_finding(senders::CHECK_NAME, error)),
+        }
+        findings
     }
 
     /// Checks the Pods with a pusher. The operator's namespace has none, so it stands for all.
@@ -389,7 +429,7 @@ impl InstallChecker {
                 if matches!(&error, kube::Error::Api(status) if status.code == 403) {
                     let message =
                         "only checked for those who may list the applications' Pods and events";
-                    CheckFinding::info(disruptions::CHECK_NAME, message)
+                    CheckFinding::skipped(disruptions::CHECK_NAME, message)
                 } else {
                     self.skipped_finding(disruptions::CHECK_NAME, &error)
                 },
@@ -397,74 +437,9 @@ impl InstallChecker {
         })
     }
 
-    /// Creates a Pod in dry-run mode, which exercises the webhook and the admission policy.
-    async fn check_webhook(&self, namespace: &str) -> CheckFinding {
-        const CHECK_NAME: &str = "webhook";
-        let pods = self.cluster.untyped_api::<Pod>(namespace);
-        let params = PostParams {
-            dry_run: true,
-            ..PostParams::default()
-        };
-        match pods.create(&params, &dry_run_pod()).await {
-            Ok(pod) if has_pusher(&pod) => CheckFinding::ok(
-                CHECK_NAME,
-                format!("pushers are injected in namespace {namespace}"),
-            ),
-            Ok(_) if self.is_webhook_missing().await => CheckFinding::failed(
-                CHECK_NAME,
-                "pushers are not injected: the MutatingWebhookConfiguration is missing",
-                upgrade_command(&self.system_namespace, "injector.enabled=true"),
-            ),
-            Ok(_) if namespace == self.system_namespace => CheckFinding::info(
-                CHECK_NAME,
-                format!("pushers are not injected in {namespace}, the operator's namespace"),
-            ),
-            Ok(_) => CheckFinding::info(
-                CHECK_NAME,
-                format!(
-                    "pushers are not injected in namespace {namespace}: it is excluded by a label \
-                     or the chart values, or the operator did not respond and \
-                     injector.failurePolicy admits Pods anyway"
-                ),
-            ),
-            Err(kube::Error::Api(status)) if status.message.contains(ADMISSION_POLICY) => {
-                CheckFinding::failed(
-                    CHECK_NAME,
-                    "the API server does not call the webhook",
-                    upgrade_command(&self.system_namespace, "injector.enabled=true"),
-                )
-            }
-            // Errors from quotas, other policies or RBAC are unrelated to the webhook.
-            Err(error) if !api_error_text(&self.cluster, &error).contains(WEBHOOK_NAME) => {
-                self.skipped_finding(CHECK_NAME, &error)
-            }
-            Err(error) => {
-                let system = &self.system_namespace;
-                let restart = format!(
-                    "kubectl rollout restart deployment/{OPERATOR_DEPLOYMENT} --namespace {system}"
-                );
-                let message = format!(
-                    "Pods that request a pusher are rejected: {}",
-                    api_error_text(&self.cluster, &error)
-                );
-                CheckFinding::failed(CHECK_NAME, message, restart)
-            }
-        }
-    }
-
     /// Returns the finding for a check that an API error prevented from running.
     fn skipped_finding(&self, check: &'static str, error: &kube::Error) -> CheckFinding {
-        CheckFinding::info(
-            check,
-            format!("skipped: {}", api_error_text(&self.cluster, error)),
-        )
-    }
-
-    /// Returns whether the webhook is known to be unregistered. Returns `false` on an API error.
-    async fn is_webhook_missing(&self) -> bool {
-        let kind = ApiResource::erase::<MutatingWebhookConfiguration>(&());
-        let api = Api::<DynamicObject>::all_with(self.cluster.client.clone(), &kind);
-        matches!(api.get_opt(WEBHOOK_CONFIGURATION).await, Ok(None))
+        CheckFinding::skipped(check, api_error_text(&self.cluster, error))
     }
 
     /// Checks that the caller has all roles that the CLI needs.
@@ -528,16 +503,16 @@ impl InstallChecker {
                 ChartRole::USE.is_granted(&self.cluster, namespace).await,
                 Ok(false)
             ) {
-                return CheckFinding::info(CHECK_NAME, "skipped: required permissions are missing");
+                return CheckFinding::skipped(CHECK_NAME, "required permissions are missing");
             }
             let show =
                 format!("kubectl get configmap {CONFIG_MAP} --namespace {namespace} -o yaml");
-            return CheckFinding::failed(CHECK_NAME, format!("skipped: {cause}"), show);
+            return CheckFinding::failed(CHECK_NAME, cause, show);
         }
         let Some(discovery) = &self.discovery else {
-            return CheckFinding::info(
+            return CheckFinding::skipped(
                 CHECK_NAME,
-                format!("skipped: namespace {namespace} has no streams"),
+                format!("namespace {namespace} has no streams"),
             );
         };
         match check_issuer(&self.cluster, discovery).await {
@@ -581,11 +556,8 @@ impl InstallChecker {
                 return vec![CheckFinding::info(CHECK_NAME, message)];
             }
             Err(error) => {
-                let message = format!(
-                    "skipped {full_name}: {}",
-                    api_error_text(&self.cluster, &error)
-                );
-                return vec![CheckFinding::info(CHECK_NAME, message)];
+                let message = format!("{full_name}: {}", api_error_text(&self.cluster, &error));
+                return vec![CheckFinding::skipped(CHECK_NAME, message)];
             }
         };
         let status = found.status.as_ref();
@@ -675,10 +647,7 @@ impl InstallChecker {
         let mut found = match streams::list(&self.cluster, namespace).await {
             Ok(found) => found,
             Err(error) => {
-                return vec![CheckFinding::info(
-                    CHECK_NAME,
-                    format!("skipped: {error:#}"),
-                )];
+                return vec![CheckFinding::skipped(CHECK_NAME, format!("{error:#}"))];
             }
         };
         // What an interrupted round trip has left must not prevent the next one.
@@ -725,23 +694,6 @@ async fn find_operator(cluster: &Cluster) -> Option<String> {
         .next()?
         .metadata
         .namespace
-}
-
-fn dry_run_pod() -> DynamicObject {
-    let pod = dry_run::pod("pyramid-install-check", "orders");
-    serde_json::from_value(pod).expect("a Pod is an object")
-}
-
-fn has_pusher(pod: &DynamicObject) -> bool {
-    let containers = pod
-        .data
-        .pointer("/spec/initContainers")
-        .and_then(Value::as_array);
-    containers.into_iter().flatten().any(|container| {
-        container
-            .get("name")
-            .is_some_and(|name| name == PUSHER_CONTAINER)
-    })
 }
 
 /// Returns the command that changes a single chart value.
@@ -876,16 +828,19 @@ mod tests {
     }
 
     #[test]
-    fn dry_run_pod_is_valid_and_requests_a_pusher() {
-        let pod = dry_run_pod();
-        let annotations = pod.metadata.annotations.as_ref().unwrap();
-        assert_eq!(annotations["pyramid.dev/append"], "orders");
-        assert!(!has_pusher(&pod));
-        // The round trip would drop any field that a Pod does not have.
-        let read: Pod = pod.clone().try_parse().unwrap();
-        let read = serde_json::to_value(read).unwrap();
-        let sent = serde_json::to_value(pod).unwrap();
-        assert_eq!(read, sent);
+    fn check_of_the_applications_must_have_run() {
+        for (skipped, has_applications, passes) in [
+            ("root", true, true),
+            ("webhook", true, false),
+            ("senders", true, false),
+            ("webhook", false, true),
+        ] {
+            let result = conclude(0, &[skipped].into(), has_applications);
+            assert_eq!(result.is_ok(), passes, "{skipped}");
+            assert!(!result.is_err_and(|it| it.is::<ProblemsError>()));
+        }
+        let failed = conclude(1, &["webhook"].into(), true).unwrap_err();
+        assert!(failed.is::<ProblemsError>());
     }
 
     #[test]

@@ -399,8 +399,8 @@ fn install_check(cluster: &TestCluster) {
             )
         })
         .collect();
-    let expected = "crds ok, operator failed, webhook failed, rbac ok, issuer info, writer info, \
-                    streams failed";
+    let expected = "crds ok, operator failed, webhook failed, rbac ok, issuer skipped, \
+                    writer info, alerts info, streams failed";
     assert_eq!(states.join(", "), expected, "{findings:#?}");
     let fix = findings.last().unwrap()["fix"].as_str().unwrap();
     assert!(

@@ -22,6 +22,7 @@ imagePullSecrets:
   (dict "apiGroups" (list "") "resources" (list "configmaps") "resourceNames" (list "pyramid-bootstrap" "pyramid-operator") "verbs" (list "get"))
   (dict "apiGroups" (list "") "resources" (list "serviceaccounts/token") "resourceNames" (list "pyramid-self-test") "verbs" (list "create"))
   (dict "apiGroups" (list "pyramid.dev") "resources" (list "writers" "streams" "subscriptions") "verbs" (list "get" "list"))
+  (dict "apiGroups" (list "monitoring.coreos.com") "resources" (list "podmonitors" "prometheusrules") "resourceNames" (list "pyramid" "pyramid-writer") "verbs" (list "get"))
 }}
 {{- if $stream }}
 {{- $rules = append $rules (dict "apiGroups" (list "pyramid.dev") "resources" (list "streams") "verbs" (list "create")) }}

@@ -59,12 +59,12 @@ pub(super) async fn check(
     Ok(findings(found))
 }
 
-/// Lists objects page by page, so that a large cluster needs little memory.
+/// Visits the objects of this namespace, or else those of all namespaces.
 pub(super) async fn for_each<K>(
     cluster: &Cluster,
     namespace: Option<&str>,
     params: ListParams,
-    mut visit: impl FnMut(K),
+    visit: impl FnMut(K),
 ) -> kube::Result<()>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
@@ -76,6 +76,15 @@ where
         Some(namespace) => Api::namespaced(cluster.client.clone(), namespace),
         None => Api::all(cluster.client.clone()),
     };
+    for_each_in(&api, params, visit).await
+}
+
+/// Lists objects page by page, so that a large cluster needs little memory.
+pub(super) async fn for_each_in<K: Clone + Debug + DeserializeOwned>(
+    api: &Api<K>,
+    params: ListParams,
+    mut visit: impl FnMut(K),
+) -> kube::Result<()> {
     let mut params = params.limit(PAGE_LEN);
     loop {
         let page = api.list(&params).await?;

@@ -32,8 +32,8 @@ pub(super) async fn check(
         match streams::list(cluster, namespace).await {
             Ok(found) => streams.extend(found.into_iter().filter(|it| it.name_any() == name)),
             Err(error) => {
-                let message = format!("{namespace}/{name}: skipped: {error:#}");
-                findings.push(CheckFinding::info(CHECK_NAME, message));
+                let message = format!("{namespace}/{name}: {error:#}");
+                findings.push(CheckFinding::skipped(CHECK_NAME, message));
             }
         }
     }

@@ -43,11 +43,8 @@ pub(super) fn is_settled(since: &Time, now_ms: u64) -> bool {
     now_ms.saturating_sub(since_ms) >= SETTLING_MS
 }
 
-fn running_pusher(pod: &Pod, now_ms: u64) -> Option<RunningPusher> {
-    let containers = pod.status.as_ref()?.init_container_statuses.as_ref()?;
-    let pusher = containers.iter().find(|it| it.name == PUSHER_CONTAINER)?;
-    let running = pusher.state.as_ref()?.running.as_ref()?;
-    let namespace = pod.namespace()?;
+/// Returns the streams in the annotation [`OUTBOX`] of a Pod in `namespace`, as `NAMESPACE/NAME`.
+pub(super) fn outbox_streams(namespace: &str, listed: &str) -> Vec<String> {
     let qualify = |name: &str| {
         if name.contains('/') {
             name.to_owned()
@@ -55,12 +52,20 @@ fn running_pusher(pod: &Pod, now_ms: u64) -> Option<RunningPusher> {
             format!("{namespace}/{name}")
         }
     };
-    let listed = pod.annotations().get(OUTBOX).map_or("", String::as_str);
     let names = listed.split(',').map(str::trim).filter(|it| !it.is_empty());
+    names.map(qualify).collect()
+}
+
+fn running_pusher(pod: &Pod, now_ms: u64) -> Option<RunningPusher> {
+    let containers = pod.status.as_ref()?.init_container_statuses.as_ref()?;
+    let pusher = containers.iter().find(|it| it.name == PUSHER_CONTAINER)?;
+    let running = pusher.state.as_ref()?.running.as_ref()?;
+    let namespace = pod.namespace()?;
+    let listed = pod.annotations().get(OUTBOX).map_or("", String::as_str);
     let pusher = RunningPusher {
         pod: pod.name_any(),
         is_settled: is_settled(running.started_at.as_ref()?, now_ms),
-        outbox_streams: names.map(qualify).collect(),
+        outbox_streams: outbox_streams(&namespace, listed),
     };
     pod.metadata.deletion_timestamp.is_none().then_some(pusher)
 }

@@ -53,7 +53,7 @@ pub(super) async fn check(fixture: &DataPathFixture) {
         "{stalled:?}"
     );
     assert!(
-        stalled.stdout.ends_with(" skipped: another check failed\n"),
+        stalled.stdout.ends_with(" another check failed\n"),
         "{stalled:?}"
     );
 
