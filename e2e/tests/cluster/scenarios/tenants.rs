@@ -1,0 +1,149 @@
+//! Tests what a tenant meets with the chart's default values: closed metrics, and the verdict of
+//! `install-check` on its namespace.
+
+use anyhow::ensure;
+use pyramid_e2e::cluster::Cluster;
+use pyramid_e2e::process::DEADLINE;
+use serde_json::json;
+
+use super::cli::CliUser;
+use super::host_programs::HostPrograms;
+use super::shop::{Shop, TIMEOUT_FLAG};
+
+const PUSHER_POLICY: &str = include_str!("../../../../docs/examples/private-metrics/pushers.yaml");
+
+/// Prints the metrics at a host and a port, or `blocked` if it cannot connect.
+const SCRAPE_SCRIPT: &str = "
+import http.client, sys
+connection = http.client.HTTPConnection(sys.argv[1], int(sys.argv[2]), timeout=10)
+try:
+    connection.connect()
+except (ConnectionRefusedError, TimeoutError):
+    print('blocked')
+else:
+    connection.request('GET', '/metrics')
+    print(connection.getresponse().read().decode())
+";
+
+/// A Pod in `monitoring` reads the metrics of the Writer and the operators, and another tenant's Pod
+/// cannot. The example's policy does the same for a pusher.
+pub(crate) async fn only_monitoring_reads_the_metrics(cluster: &Cluster) -> anyhow::Result<()> {
+    let programs = HostPrograms::find(cluster).await?;
+    let owner = Shop::new(cluster, "private-names").await?;
+    let neighbour = Shop::new(cluster, "neighbour").await?;
+    let monitoring = Shop::new(cluster, "monitoring").await?;
+    owner.apply(PUSHER_POLICY).await?;
+    owner.apply_examples(&["stream", "producer"]).await?;
+    let idle = json!({"command": [programs.python, "-c", "import signal; signal.pause()"]});
+    let scraper = programs.deployment("scraper", &json!({}), idle);
+    for shop in [&neighbour, &monitoring] {
+        shop.apply(&scraper).await?;
+    }
+    for shop in [&neighbour, &monitoring] {
+        shop.kubectl(&["rollout", "status", "deployment/scraper", TIMEOUT_FLAG])
+            .await?;
+    }
+    // The kubelet's probes pass the policy.
+    owner.wait_producer().await?;
+
+    let system = Shop::system(cluster);
+    let writer = "statefulset.kubernetes.io/pod-name=default-writer-0";
+    for (home, label, port, expected) in [
+        (&system, writer, "7403", "private-names/orders"),
+        (
+            &system,
+            "app.kubernetes.io/name=pyramid-operator",
+            "8444",
+            "pyramid_operator_",
+        ),
+        (&owner, "app=orders-producer", "7411", "pyramid_pusher_"),
+    ] {
+        let pods = ["pods", "--selector", label];
+        let addresses = home.get(&pods, "{.items[*].status.podIPs[*].ip}").await?;
+        ensure!(!addresses.trim().is_empty(), "no Pod has the label {label}");
+        for address in addresses.split_whitespace() {
+            let exec = ["exec", "deployment/scraper", "--", &programs.python];
+            let scrape = [&exec[..], &["-c", SCRAPE_SCRIPT, address, port]].concat();
+            // The network plugin needs a moment to learn of new Pods.
+            let is_private = async || {
+                let allowed = monitoring.kubectl(&scrape).await?;
+                ensure!(allowed.contains(expected), "monitoring got {allowed:.200}");
+                let denied = neighbour.kubectl(&scrape).await?;
+                ensure!(denied.trim() == "blocked", "a tenant got {denied:.200}");
+                Ok(true)
+            };
+            let what = format!("only monitoring reads port {port} of {address}");
+            cluster.wait_for(&what, DEADLINE, is_private).await?;
+        }
+    }
+    for shop in [owner, neighbour, monitoring] {
+        shop.delete().await?;
+    }
+    Ok(())
+}
+
+/// `install-check` fails under a quota that refuses the pusher, and for a CronJob without a lasting
+/// sender. Its advice ends both failures.
+pub(crate) async fn install_check_finds_a_quota_and_a_lone_job(
+    cluster: &Cluster,
+) -> anyhow::Result<()> {
+    let shop = Shop::new(cluster, "under-quota").await?;
+    let alice = CliUser::new(cluster, shop.namespace).await?;
+    let expect = async |texts: &[&str]| {
+        let is_reported = async || {
+            let checked = alice.try_pyramid(&["install-check"]).await?;
+            let is_printed = texts.iter().all(|text| checked.stdout.contains(text));
+            ensure!(is_printed, "{checked:?}");
+            Ok(true)
+        };
+        let what = format!("install-check prints {texts:?}");
+        cluster.wait_for(&what, DEADLINE, is_reported).await
+    };
+    shop.kubectl(&["create", "quota", "cpu", "--hard=limits.cpu=4"])
+        .await?;
+    expect(&[
+        "FAILED  webhook",
+        "must specify limits.cpu for: pyramid-pusher",
+    ])
+    .await?;
+
+    let annotations = json!({
+        "pyramid.dev/outbox": "orders",
+        "pyramid.dev/outbox-secret": "database",
+        "pyramid.dev/pusher-cpu-limit": "500m",
+    });
+    let container = json!({
+        "name": "main", "image": "localhost/pause:1",
+        "resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": "100m"}},
+    });
+    // No node matches, so the sender's Pod is admitted but needs no database.
+    let template = |restart: &str| {
+        json!({
+            "metadata": {"labels": {"app": "import"}, "annotations": annotations},
+            "spec": {
+                "containers": [container], "restartPolicy": restart,
+                "nodeSelector": {"example.com/none": "true"},
+            },
+        })
+    };
+    let job = json!({
+        "apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "import"},
+        "spec": {
+            "schedule": "@yearly", "suspend": true,
+            "jobTemplate": {"spec": {"template": template("Never")}},
+        },
+    });
+    shop.apply(&job.to_string()).await?;
+    expect(&["ok      webhook", "FAILED  senders        CronJob import "]).await?;
+
+    let sender = json!({
+        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "sender"},
+        "spec": {"selector": {"matchLabels": {"app": "import"}}, "template": template("Always")},
+    });
+    shop.apply(&sender.to_string()).await?;
+    expect(&["ok      webhook", "ok      senders"]).await?;
+    // The quota really admits what the check has passed.
+    shop.wait(&["--for=jsonpath={.status.replicas}=1", "deployment/sender"])
+        .await?;
+    shop.delete().await
+}
