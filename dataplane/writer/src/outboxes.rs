@@ -358,7 +358,17 @@ struct Listing<'a> {
 }
 
 impl<'a> Listing<'a> {
+    /// Lists the outboxes from which the stream expects rows.
     fn new(entries: &'a [Entry], stream: &'a Stream) -> Self {
+        Self::list(entries, stream, true)
+    }
+
+    /// Also lists the databases that `pyramid dev` no longer sends, because they may still have rows.
+    fn with_replaced(entries: &'a [Entry], stream: &'a Stream) -> Self {
+        Self::list(entries, stream, false)
+    }
+
+    fn list(entries: &'a [Entry], stream: &'a Stream, hides_replaced: bool) -> Self {
         let cursors = &*stream.cursors;
         let is_paused = cursors.get(PAUSE_CURSOR).is_some();
         let entries = entries.iter().filter(|it| !it.has_expired(stream));
@@ -368,6 +378,7 @@ impl<'a> Listing<'a> {
         let dev = entries.clone().find(|it| {
             it.report.host() == OutboxHost::Dev && it.report.error != NOT_LISTED && is_running(it)
         });
+        let dev = dev.filter(|_| hides_replaced);
         let mut outboxes = Vec::new();
         let mut reported = BTreeSet::new();
         for entry in entries {

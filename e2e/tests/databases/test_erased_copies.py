@@ -135,6 +135,8 @@ class Marker(Receipts, BillingTest):
         self.until("the stream itself is complete", lambda: self.receipts("invoices")[-1]["stream_completed_time_ms"])
         self.assertEqual((self.receipts("invoices")[-1]["completed_time_ms"], self.places("invoices")["outbox"]), (None, "no_pusher"))
         self.start_billing()
+        self.until("the waiting rows are withheld", lambda: self.places("invoices")["outbox"] == "review_needed")
+        self.erase("orders", "invoices", f"--key={PERSON}")
         self.assert_erased()
 
     def test_replay_after_the_erasure_releases_no_erased_record(self):
@@ -161,7 +163,7 @@ class Marker(Receipts, BillingTest):
             return self.db.query("SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
 
         crash_count = 0
-        while self.until("a step waits", lambda: is_in_step() or self.places("invoices")["outbox"] == "complete") is not True:
+        while self.until("a step waits", lambda: is_in_step() or self.places("invoices")["outbox"] in ("complete", "review_needed")) is not True:
             for process in [pusher.process, self.writer]:
                 process.kill()
                 process.wait()
@@ -171,6 +173,9 @@ class Marker(Receipts, BillingTest):
             pusher = self.start_billing()
             crash_count += 1
         self.assertGreaterEqual(crash_count, 8)
+        # The first crash has lost the knowledge that the waiting rows are older than the erasure, so they are withheld.
+        gate.execute("SELECT pg_advisory_unlock(1)")
+        self.erase("orders", "invoices", f"--key={PERSON}")
         self.assert_erased()
 
 
@@ -224,13 +229,15 @@ class Rows(Receipts, PooledTest):
         self.wait_sent()
         self.assert_stream("", "tea", "new")
 
-    def test_deletion_event_proves_only_the_rows_before_it_old(self):
-        self.publish("old", "", "new", key=PERSON)
-        self.erase("orders", f"--key={PERSON}", "--no-count")
+    def test_new_row_before_a_deletion_event_is_not_deleted(self):
+        self.stop(self.start_and_send("sent"))
+        self.erase_without_pusher(f"--key={PERSON}")
+        self.publish("new", "", key=PERSON)
         self.start_pusher()
         self.wait_sent()
-        self.assert_stream("")
-        self.assertEqual((self.rows(), self.withheld()), (["", "new"], [("orders", "erased", "new")]))
+        self.assert_stream("", "")
+        self.assertEqual(self.withheld(), [("orders", "erased", "new")])
+        self.until("the receipt asks for a review", lambda: self.places() == {"outbox": "review_needed"})
 
     def restore_around(self, *selectors):
         """Restores a backup in which an erased row and another person's row wait. Returns the environment of a review."""
@@ -321,3 +328,17 @@ class Rows(Receipts, PooledTest):
         self.assertEqual((parked_keys(), self.places()), ([None, PERSON, "bob", "eve"], {"parking_stream": "erasing"}))
         self.erase("orders", "--offset=1")
         self.assertEqual(parked_keys(), [None, PERSON, None, "eve"])
+
+    def test_same_reason_does_not_hide_a_parking_stream_that_was_left_out(self):
+        self.pyramid("stream", "create", "refunds")
+        self.start_mailer("orders", "refunds")
+        for key in [PERSON, "bob", "eve"]:
+            self.pyramid("stream", "append", "orders", f"--key={key}", MARKER)
+        self.wait_for_records(3, "parked")
+        # Without a count, the command leaves out a shared parking stream.
+        self.erase("orders", f"--key={PERSON}", "--no-count", code=4)
+        self.erase("orders", "--key=bob")
+        self.erase("orders", "--key=eve", "--no-count", code=4)
+        self.assertEqual([it.get("key") for it in self.records("parked")], [PERSON, None, "eve"])
+        left_out = ("test (without parked)", "not_requested")
+        self.assertEqual([(it["reason"], it["places"][0]["state"]) for it in self.receipts("orders")], [left_out, ("test", "erasing"), left_out])

@@ -84,7 +84,8 @@ impl Outboxes {
         may_lack_reports: bool,
     ) -> Vec<OutboxErasures> {
         let reports = self.0.lock();
-        let Listing { outboxes, silent } = Listing::new(reports.entries(term, stream), stream);
+        let Listing { outboxes, silent } =
+            Listing::with_replaced(reports.entries(term, stream), stream);
         let mut found = Vec::new();
         // A pusher that has yet to learn its database's identity may be the sender of any outbox.
         let mut has_unknown_pusher = false;

@@ -6,7 +6,7 @@ use std::ops::Range;
 use pyramid_protocol::pb::v1::Reason;
 use serde_json::{Value, json};
 
-use super::verdict::{Destination, Judge, Verdict, destination_of_name};
+use super::verdict::{Destination, Verdict, destination_of_name, judge};
 use super::visit::{BATCH_PLACES, Visit};
 use crate::database::{Part, Removal};
 use crate::ledger::{Check, Ledger};
@@ -25,8 +25,7 @@ pub(super) async fn run(
     let Some(check) = start(visit, take_witness).await? else {
         return Ok(false);
     };
-    let mut pass = Pass {
-        judge: Judge::new(check.is_witnessed),
+    let pass = Pass {
         expected: json!({ "check": check }),
         check,
     };
@@ -113,13 +112,12 @@ struct Pass {
     check: Check,
     /// What the ledger has for as long as this check runs.
     expected: Value,
-    judge: Judge,
 }
 
 impl Pass {
     /// Checks the rows with one name. Returns `false` if the check has ended.
     async fn scan(
-        &mut self,
+        &self,
         visit: &mut Visit<'_>,
         name: &str,
         destination: Destination,
@@ -144,10 +142,8 @@ impl Pass {
                 let are_erased = visit.are_erased(&self.check.after, &rows).await?;
                 let mut removal = Removal::default();
                 for (row, is_erased) in rows.into_iter().zip(are_erased) {
-                    if destination == Destination::ThisStream {
-                        self.judge.pass(part, &row);
-                    }
-                    match is_erased.then(|| self.judge.judge(destination, part, &row)) {
+                    match is_erased.then(|| judge(self.check.is_witnessed, destination, row.reason))
+                    {
                         Some(Verdict::Delete) => removal.deleted.push(row.mark),
                         Some(Verdict::Withhold) => {
                             let number = row.place / BATCH_PLACES;

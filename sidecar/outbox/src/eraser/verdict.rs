@@ -1,16 +1,7 @@
-//! [`Judge`]: decides what a check does with an unsent row whose key is erased. This module performs no
-//! I/O, and compares no times.
-
-use std::collections::HashMap;
-
-use sha2::{Digest as _, Sha256};
+//! Decides what a check does with an unsent row whose key is erased. This module performs no I/O, and
+//! compares no times.
 
 use crate::cause::Reason;
-use crate::database::{KeyedRow, Part};
-use crate::withheld::Hash;
-
-/// The number of deletion events that a check remembers. The rows before any others are withheld.
-const EVENTS_MAX: usize = 20_000;
 
 /// A name is similar if at most this many of its characters differ, and at most a third.
 const TYPOS_MAX: usize = 2;
@@ -31,67 +22,22 @@ pub(super) enum Destination {
     Unknown,
 }
 
-/// The order in which rows would be sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    Withheld,
-    Batched(i64),
-    Waiting(i64),
-}
-
-impl Rank {
-    fn of(part: Part, row: &KeyedRow) -> Self {
-        match part {
-            _ if row.reason.is_some() => Self::Withheld,
-            Part::Batched => Self::Batched(row.place),
-            Part::Queued | Part::Untracked => Self::Waiting(row.place),
-        }
-    }
-}
-
-/// Takes the rows from the last one backwards.
-#[derive(Debug)]
-pub(super) struct Judge {
+/// Deletes only a row that is known to be older than the erasure. `reason` is why the row is withheld, if
+/// it is. A deletion event behind the row proves nothing, because both may be newer than the erasure.
+pub(super) fn judge(
     is_witnessed: bool,
-    /// The last deletion event of each key.
-    events: HashMap<Hash, Rank>,
-}
-
-impl Judge {
-    pub(super) fn new(is_witnessed: bool) -> Self {
-        Self {
-            is_witnessed,
-            events: HashMap::new(),
-        }
+    destination: Destination,
+    reason: Option<Reason>,
+) -> Verdict {
+    // Only a pusher that may send withholds a repeat, so that was before this check.
+    let is_old = is_witnessed || reason == Some(Reason::Repeat);
+    if is_old && destination == Destination::ThisStream {
+        Verdict::Delete
+    } else if reason == Some(Reason::Erased) {
+        Verdict::Keep
+    } else {
+        Verdict::Withhold
     }
-
-    /// Notes a row of this stream, whether or not it is erased.
-    pub(super) fn pass(&mut self, part: Part, row: &KeyedRow) {
-        if row.is_deletion_event && !self.is_witnessed && self.events.len() < EVENTS_MAX {
-            let rank = Rank::of(part, row);
-            let last = self.events.entry(hash(row)).or_insert(rank);
-            *last = rank.max(*last);
-        }
-    }
-
-    pub(super) fn judge(&self, destination: Destination, part: Part, row: &KeyedRow) -> Verdict {
-        // A check may have withheld the row because it came after the event.
-        let is_deleted_later = row.reason != Some(Reason::Erased)
-            && self.events.get(&hash(row)) > Some(&Rank::of(part, row));
-        // Only a pusher that may send withholds a repeat, so that was before this check.
-        let is_old = self.is_witnessed || is_deleted_later || row.reason == Some(Reason::Repeat);
-        if is_old && destination == Destination::ThisStream {
-            Verdict::Delete
-        } else if row.reason == Some(Reason::Erased) {
-            Verdict::Keep
-        } else {
-            Verdict::Withhold
-        }
-    }
-}
-
-fn hash(row: &KeyedRow) -> Hash {
-    Sha256::digest(&row.key).into()
 }
 
 /// Returns what a name stands for that no stream has, or `None` if it is unlike `stream`. Sibling streams
@@ -116,48 +62,24 @@ mod tests {
     use super::Verdict::{Delete, Keep, Withhold};
     use super::*;
 
-    fn row(key: &'static str, place: i64, reason: Option<Reason>) -> KeyedRow {
-        KeyedRow {
-            place,
-            mark: String::new(),
-            reason,
-            key: key.into(),
-            is_deletion_event: false,
-        }
-    }
-
     #[test]
     fn row_is_deleted_only_if_it_is_known_to_be_old() {
-        let mut judge = Judge::new(false);
-        let event = KeyedRow {
-            is_deletion_event: true,
-            ..row("ann", 20, None)
-        };
-        judge.pass(Part::Queued, &event);
-        for (part, row, verdict) in [
-            (Part::Queued, row("ann", 21, None), Withhold),
-            (Part::Queued, event, Withhold),
-            (Part::Queued, row("ann", 19, None), Delete),
-            (Part::Batched, row("ann", 9000, None), Delete),
-            (Part::Untracked, row("ann", 99, Some(Reason::Erased)), Keep),
-            (
-                Part::Untracked,
-                row("ann", 99, Some(Reason::Doubtful)),
-                Delete,
-            ),
-            (Part::Queued, row("bob", 19, None), Withhold),
-            (Part::Untracked, row("bob", 9, Some(Reason::Repeat)), Delete),
-            (Part::Untracked, row("bob", 9, Some(Reason::Copy)), Withhold),
-            (Part::Untracked, row("bob", 9, Some(Reason::Erased)), Keep),
+        for (reason, verdict) in [
+            (None, Withhold),
+            (Some(Reason::Doubtful), Withhold),
+            (Some(Reason::Copy), Withhold),
+            (Some(Reason::Erased), Keep),
+            (Some(Reason::Repeat), Delete),
         ] {
-            assert_eq!(judge.judge(ThisStream, part, &row), verdict, "{row:?}");
+            let verdicts =
+                [false, true].map(|is_witnessed| judge(is_witnessed, ThisStream, reason));
+            assert_eq!(verdicts, [verdict, Delete], "{reason:?}");
         }
     }
 
     #[test]
     fn witness_deletes_no_row_of_an_unknown_stream() {
-        let judge = |it| Judge::new(true).judge(it, Part::Queued, &row("ann", 1, None));
-        assert_eq!([ThisStream, Unknown].map(judge), [Delete, Withhold]);
+        assert_eq!(judge(true, Unknown, None), Withhold);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! make. Its standard output has no key, because it is often kept as a receipt.
 
 mod parked;
+mod reason;
 mod selectors;
 mod target;
 
@@ -120,10 +121,11 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let preparing = Box::pin(prepare(&args, backend));
     let (mut targets, mut keys, mut omitted) = preparing.await.context(NOTHING_ERASED)?;
+    let reason = reason::stored(&args.reason, &left_out(&targets), &keys);
     if !args.yes {
         ask(&targets, &keys).await?;
     }
-    let erasing = Box::pin(erase_with_copies(&mut targets, &mut keys, &args.reason));
+    let erasing = Box::pin(erase_with_copies(&mut targets, &mut keys, &reason));
     let erased = erasing.await;
     // Even after a failure, a repetition would not find the late records that are erased by now.
     targets.iter_mut().for_each(warn_of_missing_events);
@@ -185,6 +187,16 @@ pub(super) async fn run(
          docs/guides/erase-records.md#if-a-place-is-pending"
     );
     Err(IncompleteError(message).into())
+}
+
+/// Returns the parking streams of the named streams from which the command does not erase.
+fn left_out(targets: &[Target]) -> BTreeSet<&str> {
+    let named = targets.iter().filter(|it| !it.is_added);
+    named
+        .flat_map(|it| &it.parking_streams)
+        .map(|it| it.name.as_str())
+        .filter(|name| targets.iter().all(|it| it.name.as_str() != *name))
+        .collect()
 }
 
 fn print_result(
