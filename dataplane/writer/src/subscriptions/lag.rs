@@ -83,6 +83,8 @@ struct SubscriptionLag<'a> {
     /// The distinct callers among the pushers.
     callers: BTreeSet<&'a Caller>,
     final_reports: Option<&'a FinalReports>,
+    /// Whether the lag includes streams whose grant is lost. The subscription's owner must not see that.
+    counts_lost_grants: bool,
 }
 
 /// The progress of one pusher, or of none, in one stream or shard.
@@ -145,11 +147,16 @@ impl LagSnapshot {
         [existing, deleted]
     }
 
-    /// Returns the totals of all subscriptions, without their streams.
+    /// Returns the totals of all subscriptions, without their streams. They are for the metrics, so they
+    /// include the streams that a subscription may no longer read.
     pub(crate) fn totals(&self) -> Vec<pb::SubscriptionStats> {
         self.state
             .subscriptions("")
-            .map(|it| self.of(it).stats(0, false))
+            .map(|it| SubscriptionLag {
+                counts_lost_grants: true,
+                ..self.of(it)
+            })
+            .map(|it| it.stats(0, false))
             .collect()
     }
 
@@ -263,6 +270,7 @@ impl LagSnapshot {
             callers: pushers.iter().map(|it| &it.caller).collect(),
             pushers,
             final_reports,
+            counts_lost_grants: false,
         }
     }
 }
@@ -376,7 +384,7 @@ impl<'a> SubscriptionLag<'a> {
         let visible = self.stream(name);
         let shards = || self.subscription.shard_count().shards();
         // Any tenant can list a stream in a subscription, but only a reader has its records.
-        if visible.is_none() && shards().all(|it| self.last_position(stream, it).is_none()) {
+        if visible.is_none() && !self.has_read(stream) {
             return None;
         }
         let is_pod_absent = self.vanished_pod().is_some();
@@ -610,8 +618,19 @@ impl<'a> SubscriptionLag<'a> {
     fn stream(&self, name: &str) -> Option<&'a Stream> {
         let stream = self.snapshot.state.stream_by_name(&name.parse().ok()?)?;
         let is_visible = subscription_may_see(self.subscription, stream)
-            || self.callers.iter().any(|it| it.can_read(stream));
+            || self.callers.iter().any(|it| it.can_read(stream))
+            || (self.counts_lost_grants && !stream.closed && self.has_read(stream));
         is_visible.then_some(&**stream)
+    }
+
+    /// Returns whether the subscription has a position in the stream, which only a reader can store.
+    fn has_read(&self, stream: &Stream) -> bool {
+        let state = &self.snapshot.state;
+        self.subscription.shard_count().shards().any(|shard| {
+            let stored = state.acknowledged(&self.subscription.name, stream.name.as_str(), shard);
+            self.last_position(stream, shard).is_some()
+                || stored.is_some_and(|it| pb::Position::from(it).stream_id == stream.id.get())
+        })
     }
 
     fn backlog(&self, stream: &'a Stream, shard: Shard) -> Backlog<'a> {

@@ -477,6 +477,48 @@ async fn unreadable_stream_reveals_nothing_and_is_not_remembered() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn lost_grant_keeps_the_lag_but_hides_it_from_the_consumer() {
+    const OWN: &str = "spiffe://td/ns/a/sa/x";
+    let with_readers = |log: &TestLog, readers: &[&str]| {
+        log.recovered(|image| {
+            image.streams[0].name = "bank/orders".into();
+            image.streams[0].permissions = Some(stored::StreamPermissions {
+                readers: readers.iter().map(|it| (*it).to_owned()).collect(),
+                ..Default::default()
+            });
+        })
+    };
+    let mut log = with_readers(&TestLog::with_orders(3), &[OWN]);
+    for name in ["a/s", "a/unused"] {
+        let subscription = Subscription {
+            service_accounts: vec![OWN.to_owned()],
+            ..declaration(name, &["bank/orders"])
+        };
+        declare(&mut log, subscription);
+    }
+    let pushers = [pusher("a/s", "p", [report("bank/orders", ORDERS, 1)])];
+    record(&mut log, &pushers, &mut String::new()).await;
+
+    let revoked = snapshot(&with_readers(&log, &[]), &[]);
+    let totals: Vec<_> = revoked.totals().iter().map(|it| it.lag_records).collect();
+    assert_eq!(totals, [Some(2), None]);
+    let shown = stats(&revoked, "a/s");
+    assert_eq!(
+        (shown.lag_records, shown.streams[0].next_offset),
+        (None, None)
+    );
+    let stream = revoked
+        .state
+        .stream_by_name(&"bank/orders".parse().unwrap());
+    let expected = pb::LaggingSubscription {
+        name: "a/s".into(),
+        cause: "may no longer read the stream".into(),
+        ..Default::default()
+    };
+    assert_eq!(revoked.behind(stream.unwrap(), 3).await, [expected]);
+}
+
 /// Returns three subscriptions of the same streams, and the reports of a pusher at their start.
 fn large_subscriptions(names: [&str; 3]) -> (TestLog, Vec<pb::StreamReport>) {
     let mut log = TestLog::bootstrapped();
