@@ -13,7 +13,8 @@ pub const MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Condition types.
 pub mod types {
     /// The Writer accepts appends, or this generation of the Stream or Subscription is programmed.
-    /// Otherwise it has the reason of the first blocking condition.
+    /// Otherwise it has the reason of the first blocking condition. A Subscription stays ready if it
+    /// later loses a Stream or its grant.
     pub const READY: &str = "Ready";
     /// The object cannot progress without user action. The condition is absent otherwise.
     pub const STALLED: &str = "Stalled";
@@ -188,6 +189,8 @@ pub mod reasons {
     pub const ROWS_WITHHELD: &str = "RowsWithheld";
     /// `OutboxSending`: no row is late, but the Stream still lacks old rows of a captured table.
     pub const BACKFILLING: &str = "Backfilling";
+    /// `OutboxSending`: a Job has started with an outbox, but no pusher has reported to the Writer.
+    pub const NEVER_REPORTED: &str = "NeverReported";
     /// `OutboxSending`: a pusher cannot count all rows of its database.
     pub const ROWS_UNKNOWN: &str = "RowsUnknown";
 
@@ -197,10 +200,11 @@ pub mod reasons {
     /// `Deleting`: Streams are still bound to the Writer.
     pub const STREAMS_BOUND: &str = "StreamsBound";
 
-    /// `ResolvedRefs`: a referenced Stream of the Subscription's namespace does not exist.
+    /// `ResolvedRefs`, `Delivering`: a referenced Stream of the Subscription's namespace does not
+    /// exist, or its selector matches no Stream.
     pub const STREAM_NOT_FOUND: &str = "StreamNotFound";
-    /// `ResolvedRefs`: a Stream does not let all of the Subscription's service accounts read, or is
-    /// in another namespace and does not exist.
+    /// `ResolvedRefs`, `Delivering`: a Stream does not let all of the Subscription's service accounts
+    /// read, or is in another namespace and does not exist.
     pub const REF_NOT_PERMITTED: &str = "RefNotPermitted";
 
     /// `ParkingReady`: the Stream in `onReject.parkTo` is missing, is a source, or is in another

@@ -110,7 +110,8 @@ pub struct StreamSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writer_ref: Option<WriterRef>,
     /// The service accounts that may append. Defaults to all service accounts in the Stream's
-    /// namespace. An empty list denies all appends.
+    /// namespace. A list replaces that default, and the entry {serviceAccount: "*"} keeps it. An empty
+    /// list denies all appends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 32),
@@ -121,8 +122,9 @@ pub struct StreamSpec {
     )]
     pub appenders: Option<Vec<Account>>,
     /// The service accounts that may read. Defaults to all service accounts in the Stream's
-    /// namespace. An empty list allows none. Pods that use a Subscription, or append with a
-    /// condition on keys, need this permission too.
+    /// namespace. A list replaces that default, and the entry {serviceAccount: "*"} keeps it. An empty
+    /// list allows none. Pods that use a Subscription, send an outbox, or append with a condition on
+    /// keys, need this permission too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 32),

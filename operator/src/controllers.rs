@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::cache::ReflectorStores;
 use self::cache::writers::StreamBindings;
+pub(crate) use self::stats::outboxes::expect_outbox_report;
 use crate::context::Context;
 use crate::metrics::objects;
 

@@ -348,6 +348,13 @@ impl ReplicaClient {
             .collect())
     }
 
+    /// Returns the streams that a subscription lists.
+    pub(crate) async fn subscription_streams(&self, name: &str) -> Result<Vec<String>, AdminError> {
+        let name = name.to_owned();
+        let response = self.call(pb::GetSubscriptionRequest { name }).await?;
+        Ok(response.subscription.unwrap_or_default().streams)
+    }
+
     /// Deletes the subscription that `object` declared. Fails with [`AdminError::Conflict`] if
     /// another object has since declared the same name.
     pub(crate) async fn delete_subscription(

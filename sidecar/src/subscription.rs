@@ -342,7 +342,9 @@ impl WorkerSet {
                 (None, Some(_)) => {}
                 (None, None) => {
                     let unreadable = "the stream does not exist, or this pod may not read it; check \
-                                      its name, and add the pod's identity to its readers";
+                                      its name, and add the pod's identity to its readers. On \
+                                      Kubernetes, a new list replaces the default, so start it with \
+                                      {serviceAccount: \"*\"}";
                     self.shared.board.update(&self.key(&cursor), |status| {
                         status.state = PushState::Retrying;
                         unsupported

@@ -17,6 +17,7 @@ mod authorization;
 mod certificates;
 mod cli;
 mod compatibility;
+mod database_secrets;
 mod deletion;
 mod delivery;
 mod display;
@@ -24,6 +25,7 @@ mod erasure;
 mod fake_webhooks;
 mod faults;
 mod first_day;
+mod grants;
 mod guides;
 mod host_programs;
 mod http;
@@ -44,6 +46,7 @@ pub(crate) mod replicas;
 mod rollouts;
 mod shards;
 pub(crate) mod shop;
+mod tenants;
 mod upgrade;
 mod validation;
 mod volumes;
@@ -166,6 +169,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         delivery::exclusive_subscription_fails_over,
         delivery::label_selector_follows_new_streams,
         remote::writer_serves_two_namespaces,
+        grants::lost_grant_fails_no_release_and_repeats_nothing,
         authorization::unauthorized_pods_cannot_append_read_or_attach,
         authorization::issuer_trusts_only_valid_tokens,
         authorization::revoked_access_stops_traffic_until_restored,
@@ -177,7 +181,9 @@ const SCENARIOS: &[Scenario] = scenarios! {
         http::curl_appends_and_a_handler_receives,
         kafka::annotated_pod_produces_with_a_kafka_client,
         cli::cli_needs_only_a_kubeconfig,
+        tenants::install_check_finds_a_quota_and_a_lone_job,
         erasure::only_an_eraser_erases_a_customer,
+        database_secrets::own_secrets_rotate_and_jobs_lose_no_row,
         repeats::review_drops_repeats_and_sets_a_cursor,
         shop::lost_database_is_refilled_from_bucket,
         validation::server_validates_samples,
@@ -203,6 +209,8 @@ const SCENARIOS: &[Scenario] = scenarios! {
         // This scenario shortens the waits of a rotation, which only its own clients can follow.
         certificates::renewal_and_rotation_fail_no_append,
         webhook::ca_bundle_is_restored,
+        // A concurrent scenario opens the metrics ports.
+        tenants::only_monitoring_reads_the_metrics,
         // This scenario measures the latency of Pod creation.
         webhook::request_flood_delays_no_other_pod,
         // This scenario measures the time without delivery.

@@ -73,9 +73,7 @@ spec:
             description: The desired state of the Stream.
             properties:
               appenders:
-                description: >-
-                  The service accounts that may append. Defaults to all service accounts in the
-                  Stream's namespace. An empty list denies all appends.
+                description: "The service accounts that may append. Defaults to all service accounts in the Stream's namespace. A list replaces that default, and the entry {serviceAccount: \"*\"} keeps it. An empty list denies all appends."
                 items:
                   description: A reference to a service account.
                   properties:
@@ -173,10 +171,7 @@ spec:
                 - serviceAccount
                 x-kubernetes-list-type: map
               readers:
-                description: >-
-                  The service accounts that may read. Defaults to all service accounts in the
-                  Stream's namespace. An empty list allows none. Pods that use a Subscription, or
-                  append with a condition on keys, need this permission too.
+                description: "The service accounts that may read. Defaults to all service accounts in the Stream's namespace. A list replaces that default, and the entry {serviceAccount: \"*\"} keeps it. An empty list allows none. Pods that use a Subscription, send an outbox, or append with a condition on keys, need this permission too."
                 items:
                   description: A reference to a service account.
                   properties:

@@ -145,18 +145,20 @@ impl BootstrapReconciler {
             let is_ambiguous = resolution
                 .as_ref()
                 .is_none_or(|(_, resolution)| resolution.is_ambiguous());
-            let writer = resolution
-                .and_then(|(found, resolution)| Some((found, resolution.writer()?.clone())));
+            let published = before.subscriptions.get(&guarded.name_any());
+            let published = published.and_then(|route| route.writer.as_deref());
+            let writer = resolution.and_then(|(found, resolution)| {
+                Some((found, cache.serving_writer(found, &resolution)?))
+            });
+            let may_be_held = writer.is_none() && published.is_some_and(|it| self.is_unlisted(it));
             let writer_exists = writer
                 .as_ref()
                 .is_some_and(|(_, name)| cache.writer(name).is_some());
-            if is_ambiguous || writer_exists {
+            if is_ambiguous || writer_exists || may_be_held {
                 unresolved.subscriptions.insert(guarded.name_any());
             }
             // An ambiguous Subscription stays with the Writer in which it is already declared.
-            let published = before.subscriptions.get(&guarded.name_any());
-            let is_published = published.is_some_and(|route| route.writer.is_some());
-            subscriptions.extend(writer.filter(|_| !is_ambiguous || !is_published));
+            subscriptions.extend(writer.filter(|_| !is_ambiguous || published.is_none()));
         }
         let map_ref = ObjectRef::<ConfigMap>::new(CONFIG_MAP).within(namespace);
         let existing = cache.stores.bootstraps.get(&map_ref);
@@ -188,6 +190,13 @@ impl BootstrapReconciler {
         }
         let wait = cache.context.settings.waits.resync();
         Ok(Requeue::After(with_jitter(&retry_key(object), 0, wait)))
+    }
+
+    /// Returns whether this operator has yet to learn which subscriptions the Writer holds.
+    fn is_unlisted(&self, writer: &str) -> bool {
+        let writers = self.cache.bootstrapped_writers();
+        let found = writers.iter().find(|it| it.name.to_string() == writer);
+        found.is_some_and(|it| !self.cache.declarations.is_synced(it))
     }
 
     /// Renders the configuration. The result depends only on the given objects.

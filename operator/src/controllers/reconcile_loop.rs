@@ -42,7 +42,7 @@ const STALLED_REASONS: &[&str] = &[
 ];
 
 /// The reasons of `Programmed` that only show that the Writer cannot be asked at the moment.
-const OUTAGE_REASONS: &[&str] = &[
+pub(super) const OUTAGE_REASONS: &[&str] = &[
     reasons::ADMIN_UNREACHABLE,
     reasons::PENDING,
     reasons::STREAM_NOT_READY,
@@ -234,8 +234,20 @@ pub(super) fn failure_condition(error: &AdminError) -> (ConditionStatus, &'stati
     }
 }
 
+/// Returns the `previous` condition of a type, if it is `True` for the object's current generation.
+pub(super) fn true_in_generation<'a>(
+    object: &impl Resource,
+    previous: &'a [Condition],
+    r#type: &str,
+) -> Option<&'a Condition> {
+    find(previous, r#type).filter(|it| {
+        it.status == True.as_str() && it.observed_generation == object.meta().generation
+    })
+}
+
 /// Returns `Ready`, `accepted`, `programmed` and, if a user has to intervene, `Stalled`. The value
-/// of `ready` applies unless one of the other two conditions blocks readiness.
+/// of `ready` applies unless another condition blocks readiness: one that is not `True`, and that is
+/// not `is_tolerated`.
 ///
 /// A generation that was programmed stays programmed during an outage. Deployment tools wait for
 /// `Ready`, and would otherwise roll back a release that has not changed the object.
@@ -245,11 +257,9 @@ pub(super) fn summarize_conditions(
     accepted: DesiredCondition,
     programmed: DesiredCondition,
     ready: DesiredCondition,
+    is_tolerated: impl Fn(&DesiredCondition) -> bool,
 ) -> Vec<DesiredCondition> {
-    let before = find(previous, types::PROGRAMMED).filter(|it| {
-        it.status == True.as_str() && it.observed_generation == object.meta().generation
-    });
-    let programmed = match before {
+    let programmed = match true_in_generation(object, previous, types::PROGRAMMED) {
         Some(before) if accepted.status == True && OUTAGE_REASONS.contains(&programmed.reason) => {
             let reason = match before.reason.as_str() {
                 reasons::REATTACHED => reasons::REATTACHED,
@@ -261,7 +271,7 @@ pub(super) fn summarize_conditions(
     };
     let failing = [&accepted, &programmed]
         .into_iter()
-        .find(|c| c.status != True);
+        .find(|it| it.status != True && !is_tolerated(it));
     let ready = failing.map_or(ready, |it| it.with_type(types::READY));
     let stalled = Some(&ready)
         .filter(|condition| {

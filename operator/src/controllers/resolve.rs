@@ -1,5 +1,7 @@
 //! Resolves the Streams of a Subscription and the Writer that holds them.
 
+mod condition;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -9,8 +11,10 @@ use pyramid_crds::condition::{is_true, types};
 use pyramid_crds::stream::ANY_ACCOUNT;
 use pyramid_crds::{Stream, Subscription};
 
+pub(crate) use self::condition::{resolved_refs, size_error};
 use crate::controllers::cache::Cache;
-use crate::controllers::cache::writers::WriterName;
+use crate::controllers::cache::declarations::ObjectKey;
+use crate::controllers::cache::writers::{WriterName, WriterTarget};
 
 /// A source of Streams. They are shared instead of cloned because there may be thousands.
 pub(crate) trait StreamLookup {
@@ -83,6 +87,52 @@ impl StreamResolution {
     pub(crate) fn writer(&self) -> Option<&WriterName> {
         let mut writers = self.writers().into_iter();
         writers.next().filter(|_| writers.next().is_none())
+    }
+
+    /// Returns the wanted Streams whose Writer is unknown, as `namespace/name`. They are missing,
+    /// hidden or not bound yet.
+    ///
+    /// A Writer that lists such a Stream in the subscription keeps it there. Otherwise the Writer would
+    /// forget the consumer's position, and leave the consumer out of its lag and of erasures. That
+    /// grants nothing, because the Writer checks the readers itself.
+    pub(crate) fn unlocated(&self) -> BTreeSet<String> {
+        let mut names: BTreeSet<_> = self.missing.union(&self.forbidden).cloned().collect();
+        for ((namespace, name), stream) in &self.streams {
+            if stream.writer.is_none() {
+                names.insert(format!("{namespace}/{name}"));
+            } else if !names.is_empty() {
+                names.remove(&format!("{namespace}/{name}"));
+            }
+        }
+        names
+    }
+
+    /// Returns the Writer that serves the Subscription's pushers. Without a bound Stream, that is the
+    /// first of the `holders` of its declaration, which may list an [unlocated](Self::unlocated) one.
+    pub(crate) fn serving_writer<'a>(
+        &'a self,
+        holders: &[&'a WriterTarget],
+    ) -> Option<&'a WriterName> {
+        let holder = || holders.first().filter(|_| !self.unlocated().is_empty());
+        self.writer().or_else(|| Some(&holder()?.name))
+    }
+}
+
+impl Cache {
+    /// Returns [`StreamResolution::serving_writer`] according to the cached declarations.
+    pub(crate) fn serving_writer(
+        &self,
+        subscription: &Subscription,
+        resolution: &StreamResolution,
+    ) -> Option<WriterName> {
+        if let Some(writer) = resolution.writer() {
+            return Some(writer.clone());
+        }
+        let namespace = subscription.namespace().unwrap_or_default();
+        let name = ObjectKey::subscription(&namespace, &subscription.name_any());
+        let writers = self.bootstrapped_writers();
+        let holders = self.declarations.writers_declaring(&writers, &name);
+        resolution.serving_writer(&holders).cloned()
     }
 }
 

@@ -5,7 +5,7 @@
 //! large number of Streams.
 
 pub(super) mod delivery;
-mod outboxes;
+pub(super) mod outboxes;
 mod subscriptions;
 mod warnings;
 

@@ -87,6 +87,7 @@ struct SubscriptionReconciliation<'a> {
     bootstrapped_writers: Vec<WriterTarget>,
     name: ObjectKey,
     lookup: DeclarationLookup,
+    declared_streams: Option<Vec<String>>,
 }
 
 impl<'a> SubscriptionReconciliation<'a> {
@@ -100,6 +101,7 @@ impl<'a> SubscriptionReconciliation<'a> {
             bootstrapped_writers: cache.bootstrapped_writers(),
             name: ObjectKey::subscription(&namespace, &subscription.name_any()),
             lookup: DeclarationLookup::Pending,
+            declared_streams: None,
         }
     }
 
@@ -112,6 +114,12 @@ impl<'a> SubscriptionReconciliation<'a> {
                     self.lookup = reconcile_loop::look_up(self.cache, writer, &self.name).await;
                     if self.lookup == DeclarationLookup::Pending {
                         break;
+                    }
+                }
+                SubscriptionAction::FetchStreams(writer) => {
+                    match self.fetch_streams(writer).await {
+                        Ok(streams) => self.declared_streams = Some(streams),
+                        Err(error) => self.lookup = DeclarationLookup::Failed(error),
                     }
                 }
                 SubscriptionAction::Put {
@@ -151,11 +159,11 @@ impl<'a> SubscriptionReconciliation<'a> {
             resolution,
             ..
         } = self;
-        let writer = resolution.writer();
         let holders = cache
             .declarations
             .writers_declaring(&self.bootstrapped_writers, &self.name);
         let chosen = choose_writer(subscription, resolution, &holders);
+        let writer = resolution.serving_writer(&holders);
         let is_writer = |other: &&WriterTarget| Some(&other.name) == chosen;
         let former: Vec<_> = holders
             .into_iter()
@@ -176,11 +184,21 @@ impl<'a> SubscriptionReconciliation<'a> {
             former_writers: &former,
             trust_domain: &cache.trust_domain(),
             lookup: &self.lookup,
+            declared_streams: self.declared_streams.as_deref(),
             is_in_bootstrap: named.is_some() && named == wanted.as_ref(),
             is_bootstrap_full: bootstrap
                 .as_ref()
                 .is_some_and(|bootstrap| bootstrap.omitted > 0),
         })
+    }
+
+    /// Asks the Writer, because the cache has only a hash of the declaration.
+    async fn fetch_streams(&self, writer: &WriterTarget) -> Result<Vec<String>, AdminError> {
+        let replica = self.cache.leader(writer)?;
+        match replica.subscription_streams(&self.name.to_string()).await {
+            Err(AdminError::NotFound { .. }) => Ok(Vec::new()),
+            result => result,
+        }
     }
 
     async fn put(

@@ -19,6 +19,10 @@ use pyramid_telemetry::metrics::{Collector, Scrape};
 /// Above this number of Writers, only totals are exported and no per-Writer series.
 const WRITERS_MAX: usize = 1_000;
 
+/// The number of failing objects of one kind that are named for each namespace. The limit is per
+/// namespace, so that one tenant cannot hide the objects of another.
+const NAMED_OBJECTS_MAX: usize = 100;
+
 /// The possible statuses of a condition.
 const STATUSES: [ConditionStatus; 3] = [
     ConditionStatus::True,
@@ -63,6 +67,9 @@ type GuardedObject<K> = DeserializeGuard<K>;
 
 /// The status of each condition type of one object.
 type ConditionStatuses = Vec<(&'static str, ConditionStatus)>;
+
+/// The reason of a failing condition by namespace and name.
+type Failures = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The collector of object metrics. Clones share the caches.
 #[derive(Clone, Default)]
@@ -116,24 +123,31 @@ struct ObjectSummary {
     writers: Vec<WriterSummary>,
     /// The number of objects by kind, condition type and status.
     objects: BTreeMap<(&'static str, &'static str, &'static str), i64>,
+    /// The Streams whose `OutboxSending` is not true.
+    outboxes: Failures,
+    /// The Subscriptions whose `ResolvedRefs` is not true.
+    unresolved: Failures,
 }
 
 impl ObjectSummary {
     fn from_caches(caches: &ObjectCaches) -> Self {
-        let mut summary = Self::default();
+        let mut summary = Self {
+            outboxes: failures(&caches.streams, types::OUTBOX_SENDING, stream_conditions),
+            unresolved: failures(
+                &caches.subscriptions,
+                types::RESOLVED_REFS,
+                subscription_conditions,
+            ),
+            ..Self::default()
+        };
         summary.count("Writer", WRITER_TYPES, &caches.writers, writer_conditions);
-        summary.count(
-            "Stream",
-            STREAM_TYPES,
-            &caches.streams,
-            |stream: &Stream| stream.status.as_ref().map(|it| &*it.conditions),
-        );
+        summary.count("Stream", STREAM_TYPES, &caches.streams, stream_conditions);
         let subscriptions = &caches.subscriptions;
         summary.count(
             "Subscription",
             SUBSCRIPTION_TYPES,
             subscriptions,
-            |found: &Subscription| found.status.as_ref().map(|it| &*it.conditions),
+            subscription_conditions,
         );
         let writers = caches.writers.state();
         if writers.len() <= WRITERS_MAX {
@@ -190,6 +204,20 @@ impl ObjectSummary {
             }),
         )?;
         scrape.gauges(
+            "stream_outbox_not_sending",
+            None,
+            "1 for each Stream whose condition OutboxSending is False or Unknown, and for at most \
+             100 per namespace; absent without an outbox. Labels: namespace, stream, reason. Stable",
+            failure_series(&self.outboxes, "stream"),
+        )?;
+        scrape.gauges(
+            "subscription_unresolved",
+            None,
+            "1 for each Subscription whose condition ResolvedRefs is False, and for at most 100 per \
+             namespace. Labels: namespace, subscription, reason. Stable",
+            failure_series(&self.unresolved, "subscription"),
+        )?;
+        scrape.gauges(
             "writer_condition",
             None,
             "1 for the current status of each Writer condition, otherwise 0; absent if there are \
@@ -237,6 +265,52 @@ impl WriterSummary {
 
 fn writer_conditions(writer: &Writer) -> Option<&[Condition]> {
     writer.status.as_ref().map(|it| &*it.conditions)
+}
+
+fn stream_conditions(stream: &Stream) -> Option<&[Condition]> {
+    stream.status.as_ref().map(|it| &*it.conditions)
+}
+
+fn subscription_conditions(subscription: &Subscription) -> Option<&[Condition]> {
+    subscription.status.as_ref().map(|it| &*it.conditions)
+}
+
+/// Returns the objects that have a condition of this type, with a status other than `True`.
+fn failures<K>(
+    store: &Store<GuardedObject<K>>,
+    r#type: &str,
+    conditions: impl Fn(&K) -> Option<&[Condition]>,
+) -> Failures
+where
+    K: Resource<DynamicType = ()> + Clone + 'static,
+{
+    let mut failures = Failures::new();
+    for object in store.state() {
+        let found = object.0.as_ref().ok().and_then(&conditions);
+        let found = found.and_then(|all| find(all, r#type));
+        if let Some(condition) = found.filter(|it| it.status != ConditionStatus::True.as_str()) {
+            let names = failures
+                .entry(object.namespace().unwrap_or_default())
+                .or_default();
+            names.insert(object.name_any(), condition.reason.clone());
+            if names.len() > NAMED_OBJECTS_MAX {
+                names.pop_last();
+            }
+        }
+    }
+    failures
+}
+
+fn failure_series<'a>(
+    failures: &'a Failures,
+    label: &'static str,
+) -> impl Iterator<Item = ([(&'static str, &'a str); 3], i64)> {
+    failures.iter().flat_map(move |(namespace, names)| {
+        names.iter().map(move |(name, reason)| {
+            let labels = [("namespace", namespace), (label, name), ("reason", reason)];
+            (labels.map(|(key, value)| (key, value.as_str())), 1)
+        })
+    })
 }
 
 /// Returns the status of each condition type of an object.
@@ -441,6 +515,34 @@ mod tests {
         assert_eq!(counts("Stream", "Accepted"), [0, 0, 5]);
         assert_eq!(counts("Writer", "Ready"), [0, 0, 0]);
         assert_eq!(counts("Subscription", "Delivering"), [0, 0, 0]);
+    }
+
+    #[test]
+    fn only_streams_with_a_failing_outbox_are_named() {
+        let named = |streams: &[Value]| {
+            let objects = ObjectMetrics::default();
+            objects.set_caches(Some(caches(&[], streams)));
+            let text = scrape(&objects);
+            let found = series(&text, "pyramid_operator_stream_outbox_not_sending{");
+            let labels = found
+                .iter()
+                .map(|it| it.split_once('{').unwrap().1.to_owned());
+            labels.collect::<Vec<_>>()
+        };
+        let with = |name: &str, status| stream(name, &[("OutboxSending", status)]);
+        let streams = [
+            with("a", "True"),
+            with("b", "False"),
+            with("c", "Unknown"),
+            stream("d", &[]),
+        ];
+        let expected =
+            ["b", "c"].map(|it| format!(r#"namespace="shop",stream="{it}",reason="R"}} 1"#));
+        assert_eq!(named(&streams), expected);
+
+        let mut many: Vec<_> = (0..102).map(|n| with(&format!("s{n}"), "False")).collect();
+        many[0]["metadata"]["namespace"] = json!("web");
+        assert_eq!(named(&many).len(), NAMED_OBJECTS_MAX + 1);
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod access;
 mod audit;
 mod error;
 mod holder;
+mod jobs;
 mod limit;
 
 use std::convert::Infallible;
@@ -288,7 +289,11 @@ impl Issuer {
                 api_request("the pod", pods.get_opt(&bound.name)).await?
             }
         };
-        decide(holder, pod.as_ref(), &self.access)
+        let grant = decide(holder, pod.as_ref(), &self.access)?;
+        if let Some(pod) = &pod {
+            jobs::expect_reports(&self.client, pod).await;
+        }
+        Ok(grant)
     }
 
     fn issue(
@@ -645,7 +650,8 @@ mod tests {
         let plain = pod(&[]);
         let not_authorized = "no Stream or Subscription grants access to service account \
             shop/web; add it to spec.appenders or spec.readers of a Stream, or annotate the \
-            pod with pyramid.dev/subscriptions or pyramid.dev/append";
+            pod with pyramid.dev/subscriptions or pyramid.dev/append. A new list replaces the default, so start it \
+            with {serviceAccount: \"*\"} to keep the access of the Stream's own namespace";
         // Until the lists are synced, the issuer must not claim that an account is missing from
         // them.
         let not_read = "the operator has not read the access lists yet; try again";

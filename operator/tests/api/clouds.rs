@@ -264,6 +264,63 @@ fn workload(kind: &str, places: &[&str]) -> Value {
 }
 
 #[tokio::test]
+async fn list_that_shuts_out_the_own_namespace_gets_a_warning() {
+    let cloud = Cloud::start(HELM_4).await;
+    cloud
+        .retry(
+            "kubectl apply --server-side -f helm/pyramid/crds
+             helm template helm/pyramid -f helm/pyramid/ci/minimal.yaml \
+             -s templates/accesspolicy.yaml | kubectl apply -f -",
+        )
+        .await;
+    let apply = |spec: &str, flag: &str| {
+        format!(
+            "echo 'apiVersion: pyramid.dev/v1\nkind: Stream\nmetadata: {{name: x}}\n{spec}' |
+             kubectl apply --server-side {flag} -f - 2>&1"
+        )
+    };
+    let guest = "{namespace: guest, serviceAccount: a}";
+    let only_guests = format!("spec: {{readers: [{guest}], appenders: [{guest}]}}");
+    // This also waits until the policy is in effect.
+    let create = apply(&only_guests, "--dry-run=server");
+    cloud
+        .retry(&format!(
+            "{create} | grep 'in spec.appenders or spec.readers; a list replaces'"
+        ))
+        .await;
+    for (spec, warning) in [
+        (String::new(), None),
+        (
+            format!("spec: {{readers: [{guest}, {{serviceAccount: a}}]}}"),
+            None,
+        ),
+        (
+            "spec: {readers: [{namespace: default, serviceAccount: a}]}".to_owned(),
+            None,
+        ),
+        (format!("spec: {{readers: [], managers: [{guest}]}}"), None),
+        (
+            format!("spec: {{readers: [{guest}]}}"),
+            Some("is in spec.readers;"),
+        ),
+        // Only the list that changes is named.
+        (only_guests.clone(), Some("is in spec.appenders;")),
+        (only_guests.replace("t: a", "t: b"), None),
+    ] {
+        let output = cloud.run(&apply(&spec, "")).await;
+        assert_eq!(
+            output.contains("Warning"),
+            warning.is_some(),
+            "{spec}: {output}"
+        );
+        assert!(
+            output.contains(warning.unwrap_or_default()),
+            "{spec}: {output}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn annotation_outside_the_pod_template_gets_a_warning() {
     const WARNING: &str = "only work on the Pod template";
     let cloud = Cloud::start(HELM_4).await;
@@ -320,4 +377,19 @@ async fn annotation_outside_the_pod_template_gets_a_warning() {
     let create = format!("echo '{misspelt}' | kubectl create --dry-run=server -f - 2>&1");
     let output = cloud.run(&create).await;
     assert!(output.contains("but gets no pusher"), "{output}");
+
+    for (url, is_warned) in [
+        ("postgresql://app@db:5432/shop", false),
+        ("postgresql://app:hunter2@db/shop", true),
+        ("postgresql://db/shop?password=hunter2", true),
+    ] {
+        let mut object = workload("Deployment", &[]);
+        object["spec"]["template"]["metadata"]["annotations"] =
+            json!({"pyramid.dev/outbox": "orders", "pyramid.dev/outbox-url": url});
+        let create = format!("echo '{object}' | kubectl create --dry-run=server -f - 2>&1");
+        let output = cloud.run(&create).await;
+        assert_eq!(output.contains("has a password"), is_warned, "{output}");
+        assert_eq!(output.contains("Warning"), is_warned, "{output}");
+        assert!(!output.contains("hunter2"), "{output}");
+    }
 }

@@ -407,6 +407,46 @@ async fn token_of_a_deleted_account_is_refused() {
 }
 
 #[tokio::test]
+async fn outbox_of_a_job_is_noted_in_streams_that_show_none() {
+    let env = TestEnv::new("issuer-job").await;
+    install_crds(&env.client).await;
+    env.create_account().await;
+    for name in ["new", "known", "unlisted"] {
+        let _: Stream = env
+            .create(json!({"metadata": {"name": name}, "spec": {}}))
+            .await;
+    }
+    let sending = json!({"type": "OutboxSending", "status": "True", "reason": "AsExpected",
+        "message": "", "lastTransitionTime": "2030-01-01T00:00:00Z"});
+    let status = Patch::Merge(json!({"status": {"conditions": [sending]}}));
+    let streams: Api<Stream> = env.api();
+    streams
+        .patch_status("known", &PatchParams::default(), &status)
+        .await
+        .unwrap();
+    let annotations = json!({"pyramid.dev/outbox": "new,known,absent"});
+    let containers = json!([{"name": "import", "image": "import:1"}]);
+    let pod: Pod = env
+        .create(json!({
+            "metadata": {"name": "import", "annotations": annotations},
+            "spec": {"serviceAccountName": "web", "restartPolicy": "Never", "containers": containers},
+        }))
+        .await;
+    let token = env.token(AUDIENCE, Some(&pod)).await;
+    let service = TestIssuer::open(&env).await;
+    assert_eq!(service.outcome(&token).await, (IssueOutcome::Pod, None));
+    for (name, expected) in [
+        ("new", Some("NeverReported")),
+        ("known", Some("AsExpected")),
+        ("unlisted", None),
+    ] {
+        let status = streams.get(name).await.unwrap().status.unwrap_or_default();
+        let found = pyramid_crds::condition::find(&status.conditions, "OutboxSending");
+        assert_eq!(found.map(|it| it.reason.as_str()), expected, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn finished_pod_is_refused() {
     let env = TestEnv::new("issuer-finished").await;
     env.create_account().await;
@@ -453,7 +493,8 @@ async fn unannotated_holder_needs_an_access_list() {
     for token in &tokens {
         let text = "no Stream or Subscription grants access to service account issuer-named/web; \
             add it to spec.appenders or spec.readers of a Stream, or annotate the pod with \
-            pyramid.dev/subscriptions or pyramid.dev/append";
+            pyramid.dev/subscriptions or pyramid.dev/append. A new list replaces the default, so start it \
+            with {serviceAccount: \"*\"} to keep the access of the Stream's own namespace";
         assert_eq!(
             service.outcome(token).await,
             denied_outcome(IssueOutcome::NotAuthorized, text)

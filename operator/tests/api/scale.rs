@@ -5,6 +5,7 @@
 //! `StatefulSet` controller and the kubelet. The operator runs in its own mount namespace, where
 //! `/etc/hosts` resolves the Writer's name.
 
+mod grants;
 mod large_objects;
 
 use std::fs;
@@ -91,7 +92,11 @@ impl Installation {
     }
 
     fn start_operator(&self) -> Process {
-        fs::write(self.path("settings.yaml"), SETTINGS).unwrap();
+        self.start_operator_with(SETTINGS)
+    }
+
+    fn start_operator_with(&self, settings: &str) -> Process {
+        fs::write(self.path("settings.yaml"), settings).unwrap();
         fs::write(
             self.path("hosts"),
             format!("{WRITER_ADDRESS} {WRITER_HOST}\n"),
@@ -166,6 +171,23 @@ impl Installation {
                 fs::write(self.directory.join(name).join(file), content.0).unwrap();
             }
         }
+        let process = self.run_writer().await;
+        self.report_running(&set).await;
+        let is_ready = async || {
+            let status = self
+                .env
+                .get::<Writer>("main")
+                .await
+                .and_then(|writer| writer.status);
+            Ok(status.is_some_and(|status| is_true(&status.conditions, types::READY)))
+        };
+        wait_until("the Writer is ready", DEADLINE, is_ready)
+            .await
+            .unwrap();
+        process
+    }
+
+    async fn run_writer(&self) -> Process {
         let arguments = [
             format!("--data-dir={}", self.path("data")),
             format!("--tls={}", self.path("tls")),
@@ -182,20 +204,7 @@ impl Installation {
             "ready ",
             &self.directory,
         );
-        let process = spec.args(arguments).start().await.unwrap();
-        self.report_running(&set).await;
-        let is_ready = async || {
-            let status = self
-                .env
-                .get::<Writer>("main")
-                .await
-                .and_then(|writer| writer.status);
-            Ok(status.is_some_and(|status| is_true(&status.conditions, types::READY)))
-        };
-        wait_until("the Writer is ready", DEADLINE, is_ready)
-            .await
-            .unwrap();
-        process
+        spec.args(arguments).start().await.unwrap()
     }
 
     /// Creates the bound PersistentVolumeClaim and the running Pod of the `StatefulSet`.

@@ -36,7 +36,11 @@ pub(crate) struct TestEnv {
 impl TestEnv {
     /// Creates the test's namespace.
     pub(crate) async fn new(namespace: &str) -> Self {
-        let server = ApiServer::shared().await.unwrap();
+        Self::on(ApiServer::shared().await.unwrap(), namespace).await
+    }
+
+    /// Creates the test's namespace on this server.
+    pub(crate) async fn on(server: &'static ApiServer, namespace: &str) -> Self {
         let client = connect(server).await;
         let env = Self {
             server,
@@ -142,29 +146,30 @@ impl<K> TestObject for K where
 /// Installs the Pyramid CRDs once per process.
 pub(crate) async fn install_crds(client: &Client) {
     static CRDS_INSTALLED: OnceCell<()> = OnceCell::const_new();
-    CRDS_INSTALLED
-        .get_or_init(async || {
-            let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
-            for definition in definition::all() {
-                let object = serde_json::from_value(definition.object).unwrap();
-                definitions
-                    .create(&PostParams::default(), &object)
-                    .await
-                    .unwrap();
-            }
-            let streams: Api<Stream> = Api::all(client.clone());
-            let writers: Api<Writer> = Api::all(client.clone());
-            let subscriptions: Api<Subscription> = Api::all(client.clone());
-            wait_until("all kinds are served", DEADLINE, async || {
-                let all = ListParams::default();
-                Ok(streams.list(&all).await.is_ok()
-                    && writers.list(&all).await.is_ok()
-                    && subscriptions.list(&all).await.is_ok())
-            })
+    CRDS_INSTALLED.get_or_init(|| create_crds(client)).await;
+}
+
+/// Installs the CRDs on a server that has none, and waits until they are served.
+pub(crate) async fn create_crds(client: &Client) {
+    let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
+    for definition in definition::all() {
+        let object = serde_json::from_value(definition.object).unwrap();
+        definitions
+            .create(&PostParams::default(), &object)
             .await
             .unwrap();
-        })
-        .await;
+    }
+    let streams: Api<Stream> = Api::all(client.clone());
+    let writers: Api<Writer> = Api::all(client.clone());
+    let subscriptions: Api<Subscription> = Api::all(client.clone());
+    wait_until("all kinds are served", DEADLINE, async || {
+        let all = ListParams::default();
+        Ok(streams.list(&all).await.is_ok()
+            && writers.list(&all).await.is_ok()
+            && subscriptions.list(&all).await.is_ok())
+    })
+    .await
+    .unwrap();
 }
 
 /// A connection to the API server with fault injection. Clones share the fault.

@@ -62,7 +62,8 @@ async fn missing_stream_is_pushed_once_it_exists() {
     assert_eq!(
         message,
         "the stream does not exist, or this pod may not read it; check its name, and add the \
-         pod's identity to its readers"
+         pod's identity to its readers. On Kubernetes, a new list \
+         replaces the default, so start it with {serviceAccount: \"*\"}"
     );
     writer.create("a");
     writer.append("a", &["1"]);

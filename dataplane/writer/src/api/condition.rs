@@ -42,7 +42,9 @@ pub(super) fn check_since(
         .check(Permission::Read, stream)
         .map_err(|mut refusal| {
             if refusal.reason() == Reason::Denied {
-                refusal.message += ", which a condition on keys needs; add it to the readers";
+                refusal.message += ", which a condition on keys needs; add it to the readers. On \
+                                    Kubernetes, a new list replaces the default, so start it with \
+                                    {serviceAccount: \"*\"}";
             }
             refusal
         })?;

@@ -319,7 +319,8 @@ async fn condition_needs_the_read_permission() {
         .await;
     let text = format!(
         "{TENANT_A} lacks the read permission on stream \"a\", which a condition on keys needs; \
-         add it to the readers"
+         add it to the readers. On Kubernetes, a new list \
+         replaces the default, so start it with {{serviceAccount: \"*\"}}"
     );
     for guess in ["present", "absent"] {
         let refused = session.append(conditional(&[guess], at(0))).await;

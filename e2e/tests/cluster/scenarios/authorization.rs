@@ -476,9 +476,16 @@ pub(crate) async fn revoked_access_stops_traffic_until_restored(
     shop.patch_spec(stream, json!({"readers": []})).await?;
     shop.wait_condition(
         subscription,
-        "Ready",
+        "Delivering",
         "False/RefNotPermitted",
-        "spec.readers",
+        "Keep the entries of that Stream's spec.readers",
+    )
+    .await?;
+    shop.wait_condition(
+        subscription,
+        "Ready",
+        "True/Ready",
+        "see the condition ResolvedRefs",
     )
     .await?;
     cluster

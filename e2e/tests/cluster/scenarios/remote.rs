@@ -125,7 +125,7 @@ pub(crate) async fn writer_serves_two_namespaces(cluster: &Cluster) -> anyhow::R
     );
     let theirs = format!("{own}      namespace: {REMOTE_NAMESPACE}\n");
     shop.apply(&subscription.replace(own, &theirs)).await?;
-    let add = "elsewhere/orders; add all service accounts of this Subscription";
+    let add = "elsewhere/orders, or that Stream does not exist";
     shop.wait_condition(SUBSCRIPTION, "ResolvedRefs", "False/RefNotPermitted", add)
         .await?;
     shop.wait_condition(SUBSCRIPTION, "Stalled", "True/RefNotPermitted", add)

@@ -136,8 +136,6 @@ pub(crate) async fn misconfiguration_is_reported_until_fixed(
     let writer = system.uid(DEFAULT_WRITER).await?;
     shop.wait_condition(REFUNDS_STREAM, "Programmed", "True/AsExpected", "in Writer")
         .await?;
-    // A Subscription also leaves the Writer, without this event, once its last Stream is gone. The
-    // operator has one watch per kind and may see two deletions in either order, so the second waits.
     shop.kubectl(&["delete", REFUNDS_SUBSCRIPTION]).await?;
     let removed = "Removed subscription wiring/refunded because its Subscription was deleted";
     system
@@ -190,6 +188,20 @@ pub(crate) async fn latest_outlasts_a_gap_in_the_selection(
     shop.kubectl(&["label", ORDERS_STREAM, "mail-"]).await?;
     shop.wait_condition(MAILER, "Programmed", "Unknown/Pending", "has no Streams")
         .await?;
+    shop.wait_condition(
+        MAILER,
+        "Delivering",
+        "False/StreamNotFound",
+        "No Stream matches",
+    )
+    .await?;
+    shop.wait_condition(
+        MAILER,
+        "Ready",
+        "True/Ready",
+        "see the condition ResolvedRefs",
+    )
+    .await?;
     let fill = "set -e
                 pyramid stream append orders tea milk
                 pyramid stream create refunds

@@ -447,6 +447,11 @@ impl DeclarationCache {
         self.declaration(writer, name).is_some()
     }
 
+    /// Returns whether a listing of the Writer has completed, so that absent entries can be trusted.
+    pub(crate) fn is_synced(&self, writer: &WriterTarget) -> bool {
+        self.writer_state(writer).state.lock().is_synced
+    }
+
     /// Returns those of `writers` that hold a declaration of `name`.
     pub(crate) fn writers_declaring<'a>(
         &self,

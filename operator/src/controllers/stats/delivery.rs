@@ -127,6 +127,19 @@ impl DeliverySummary {
         self
     }
 
+    /// Shows the cause in `resolved`, the failed condition `ResolvedRefs`, even if other Streams are
+    /// delivered. Only a halt remains visible instead, because no other condition shows a halt.
+    pub(super) fn unresolved(mut self, resolved: DesiredCondition) -> Self {
+        if self.delivering.1 != reasons::HALTED {
+            let text = "A Stream is not delivered; see the condition ResolvedRefs";
+            self.caught_up = (False, resolved.reason, text.to_owned());
+            self.delivering = (False, resolved.reason, resolved.message);
+        }
+        self.lag_records = None;
+        self.lag_seconds = None;
+        self
+    }
+
     /// Returns a copy with those ages of `shown` that have since grown by less than a quarter. The
     /// age of a stuck Subscription grows forever, which alone must not cause constant updates.
     pub(super) fn with_ages_of(&self, shown: &SubscriptionStatus) -> Self {

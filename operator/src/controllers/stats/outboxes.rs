@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kube::ResourceExt;
 use kube::runtime::events::EventType;
+use kube::{Api, ResourceExt};
 use pyramid_crds::Stream;
 use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
 use pyramid_crds::condition::{find, reasons, types};
@@ -50,10 +50,63 @@ pub(super) async fn write_outboxes(
             consume_budget().await;
             let Ok(stream) = &guarded.0 else { continue };
             let view = view(cache, stream, &writers, &receiver.borrow());
-            write(cache, &mut throttle, &mut details_left, stream, view).await;
+            let has_report =
+                (view.as_ref()).is_some_and(|it| it.1.reason != reasons::ADMIN_UNREACHABLE);
+            if has_report || shown_reason(stream) != Some(reasons::NEVER_REPORTED) {
+                write(cache, &mut throttle, &mut details_left, stream, view).await;
+            }
         }
         sleep(pause).await;
     }
+}
+
+/// Shows that a Pod has started with an outbox for a Stream, unless the Stream already shows one. The
+/// condition stays until the Writer knows an outbox of the Stream.
+pub(crate) async fn expect_outbox_report(
+    client: &kube::Client,
+    namespace: &str,
+    name: &str,
+    pod: &str,
+) -> Result<(), kube::Error> {
+    let streams = Api::<Stream>::namespaced(client.clone(), namespace);
+    let stream = streams.get_opt(name).await?;
+    let Some(stream) = stream.filter(|it| shown_reason(it).is_none()) else {
+        return Ok(());
+    };
+    let text = format!(
+        "Pod {pod} has started with an outbox, but no pusher has reported to the Writer, so rows may \
+         be waiting. If that Pod has ended, start a Pod whose outbox lists this stream"
+    );
+    let reason = reasons::NEVER_REPORTED;
+    let update = StatusUpdate {
+        manager: OUTBOX_MANAGER,
+        fields: vec![("outbox", json!("no sender"))],
+        types: &[types::OUTBOX_SENDING],
+        desired: &[DesiredCondition::new(
+            types::OUTBOX_SENDING,
+            Unknown,
+            reason,
+            text,
+        )],
+    };
+    status::write(client, &current_status(&stream), &update)
+        .await
+        .map(drop)
+}
+
+fn current_status(stream: &Stream) -> CurrentStatus<'_, Stream> {
+    let conditions = stream.status.as_ref().map(|it| &*it.conditions);
+    CurrentStatus {
+        object: stream,
+        status: json!(stream.status),
+        conditions: conditions.unwrap_or_default(),
+    }
+}
+
+/// Returns the reason of `OutboxSending`.
+fn shown_reason(stream: &Stream) -> Option<&str> {
+    let conditions = &stream.status.as_ref()?.conditions;
+    find(conditions, types::OUTBOX_SENDING).map(|it| it.reason.as_str())
 }
 
 fn view(
@@ -110,18 +163,12 @@ async fn write(
     stream: &Stream,
     view: Option<OutboxView>,
 ) {
-    let conditions = stream.status.as_ref().map(|it| &*it.conditions);
-    let conditions = conditions.unwrap_or_default();
-    let shown = find(conditions, types::OUTBOX_SENDING).map(|it| it.reason.as_str());
+    let shown = shown_reason(stream);
     if (shown.is_none() && view.is_none()) || stream.metadata.deletion_timestamp.is_some() {
         return;
     }
     let (column, condition) = view.unzip();
-    let current = CurrentStatus {
-        object: stream,
-        status: json!(stream.status),
-        conditions,
-    };
+    let current = current_status(stream);
     let update = StatusUpdate {
         manager: OUTBOX_MANAGER,
         fields: vec![("outbox", json!(column))],

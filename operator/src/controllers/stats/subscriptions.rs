@@ -7,7 +7,7 @@ use std::time::Duration;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
 use pyramid_crds::Subscription;
-use pyramid_crds::condition::find;
+use pyramid_crds::condition::{ConditionStatus, find};
 use pyramid_protocol::pb::v1 as pb;
 use serde_json::json;
 use tokio::sync::watch;
@@ -19,7 +19,7 @@ use super::warnings::DeliveryWarnings;
 use super::{WriteThrottle, log_failure, new_throttle};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::writers::WriterName;
-use crate::controllers::resolve::resolve;
+use crate::controllers::resolve::{StreamResolution, resolve, resolved_refs};
 use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::kubernetes::STATS_MANAGER;
 use crate::writer_client::{AdminError, ReplicaClient};
@@ -154,7 +154,23 @@ fn summarize(
     reports: &WriterReports,
 ) -> DeliverySummary {
     let resolution = resolve(subscription, cache);
-    let report = match resolution.writer().and_then(|writer| reports.get(writer)) {
+    let summary = summarize_report(cache, subscription, &resolution, reports);
+    let resolved = resolved_refs(subscription, &resolution);
+    if resolved.status == ConditionStatus::True {
+        summary
+    } else {
+        summary.unresolved(resolved)
+    }
+}
+
+fn summarize_report(
+    cache: &Cache,
+    subscription: &Subscription,
+    resolution: &StreamResolution,
+    reports: &WriterReports,
+) -> DeliverySummary {
+    let writer = cache.serving_writer(subscription, resolution);
+    let report = match writer.and_then(|writer| reports.get(&writer)) {
         Some(Some(report)) if report.is_recent() => report,
         Some(_) => return DeliverySummary::unreachable(),
         None => return DeliverySummary::pending(),
@@ -169,10 +185,7 @@ fn summarize(
     };
     let (generation, stream_count) = found.declared;
     let is_current = i64::try_from(generation).ok() == subscription.metadata.generation
-        && usize::try_from(stream_count) == Ok(resolution.streams.len())
-        && resolution.missing.is_empty()
-        && resolution.forbidden.is_empty()
-        && !resolution.is_ambiguous();
+        && usize::try_from(stream_count) == Ok(resolution.streams.len());
     if is_current {
         found.summary.clone()
     } else {
@@ -383,7 +396,7 @@ mod tests {
             let summary = summarize(&cache, &serde_json::from_value(object).unwrap(), &reports);
             let reasons = summary.conditions().map(|it| it.reason);
             let is_lag_known = summary.fields().contains(&("lagRecords", json!(0)));
-            assert_eq!(is_lag_known, reasons != ["Pending"; 2]);
+            assert_eq!(is_lag_known, reasons[0] == "Idle");
             reasons
         };
         assert_eq!(reasons(json!({}), 1), ["Idle", "AsExpected"]);
@@ -393,7 +406,31 @@ mod tests {
             ["Pending"; 2]
         );
         let missing = json!({"spec": {"streams": [{"name": "orders"}, {"name": "none"}]}});
-        assert_eq!(reasons(missing, 1), ["Pending"; 2]);
+        assert_eq!(reasons(missing, 1), ["StreamNotFound"; 2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_halt_hides_a_lost_grant() {
+        let (cache, _) = cache(vec![subscription("s", &idle())]);
+        let reason = |streams: Value, stats: Option<pb::SubscriptionStats>| {
+            let mut object = subscription("s", &idle());
+            object["spec"]["streams"] = streams;
+            let stats = stats.map(|it| [named("s", it)]);
+            let reports = reports(&cache, stats.as_ref().map(<[_; 1]>::as_slice));
+            let summary = summarize(&cache, &serde_json::from_value(object).unwrap(), &reports);
+            summary.delivering().0
+        };
+        let lost = json!({"name": "clicks", "namespace": "web"});
+        let both = || json!([{"name": "orders"}, lost]);
+        let paused = pb::SubscriptionStats {
+            paused: true,
+            ..idle()
+        };
+        for stats in [None, Some(idle()), Some(lagging(5, 100)), Some(paused)] {
+            assert_eq!(reason(json!([lost]), stats.clone()), "RefNotPermitted");
+            assert_eq!(reason(both(), stats), "RefNotPermitted");
+        }
+        assert_eq!(reason(both(), Some(halted())), "Halted");
     }
 
     #[tokio::test(start_paused = true)]

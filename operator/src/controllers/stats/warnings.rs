@@ -89,7 +89,12 @@ fn problem<'a>(
 ) -> Option<(&'a str, &'a str)> {
     let (reason, message) = summary.delivering();
     match reason {
-        reasons::HALTED | reasons::RETRYING | reasons::REPORTS_STALE => Some((reason, message)),
+        reasons::HALTED
+        | reasons::RETRYING
+        | reasons::REPORTS_STALE
+        | reasons::REF_NOT_PERMITTED
+        | reasons::STREAM_NOT_FOUND
+        | reasons::INVALID_SPEC => Some((reason, message)),
         // A consumer may scale to zero while it has nothing to read.
         reasons::NO_PUSHERS if summary.may_lag() => Some((reason, message)),
         reasons::PENDING => {

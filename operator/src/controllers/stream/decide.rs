@@ -634,7 +634,9 @@ fn conditions(
     let available = state.availability.condition(&accepted, &programmed, &ready);
     let status = state.stream.status.as_ref();
     let previous = status.map(|it| &*it.conditions).unwrap_or_default();
-    let mut all = summarize_conditions(state.stream, previous, accepted, programmed, ready);
+    let mut all = summarize_conditions(state.stream, previous, accepted, programmed, ready, |_| {
+        false
+    });
     all.push(available);
     all
 }

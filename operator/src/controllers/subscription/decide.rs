@@ -1,12 +1,12 @@
 //! The pure function that computes the next step and the status of a Subscription.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
 use pyramid_crds::Subscription;
 use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
-use pyramid_crds::condition::{reasons, types};
+use pyramid_crds::condition::{find, reasons, types};
 use pyramid_crds::stream::ANY_ACCOUNT;
 use pyramid_crds::subscription::{DeliveryMode, Guarantee, StartPosition, State};
-use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 
 use super::rejected;
@@ -14,9 +14,9 @@ use crate::controllers::bootstrap::missing_entry_condition;
 use crate::controllers::cache::declarations::DesiredState;
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
 use crate::controllers::reconcile_loop::{
-    DeclarationLookup, failure_condition, summarize_conditions,
+    DeclarationLookup, OUTAGE_REASONS, failure_condition, summarize_conditions, true_in_generation,
 };
-use crate::controllers::resolve::StreamResolution;
+use crate::controllers::resolve::{StreamResolution, resolved_refs, size_error};
 use crate::controllers::status::DesiredCondition;
 use crate::controllers::stream::declaration::identity;
 
@@ -32,6 +32,8 @@ pub(super) struct SubscriptionObservation<'a> {
     pub(super) former_writers: &'a [WriterTarget],
     pub(super) trust_domain: &'a str,
     pub(super) lookup: &'a DeclarationLookup,
+    /// The streams of the declaration in `writer`, once they have been fetched.
+    pub(super) declared_streams: Option<&'a [String]>,
     /// Whether the namespace's `pyramid-bootstrap` has an up-to-date entry for the Subscription.
     pub(super) is_in_bootstrap: bool,
     /// Whether `pyramid-bootstrap` had to omit entries.
@@ -47,6 +49,8 @@ pub(super) enum SubscriptionAction {
     Retry,
     /// Look up the Writer's current declaration.
     LookUp(WriterTarget),
+    /// Fetch the streams of the Writer's current declaration.
+    FetchStreams(WriterTarget),
     /// Declare the subscription in the Writer.
     Put {
         writer: WriterTarget,
@@ -68,18 +72,22 @@ pub(super) struct SubscriptionDecision {
 
 /// Returns the Writer that should hold the Subscription, given the `holders` that do.
 ///
-/// A Subscription without a bound Stream leaves its Writer, unless that Writer stores its starts. It is
+/// A Subscription that no Writer serves leaves its Writer, unless that Writer stores its starts. It is
 /// then declared without streams, because a new declaration would start at the later ends.
 pub(super) fn choose_writer<'a>(
     subscription: &Subscription,
     resolution: &'a StreamResolution,
     holders: &[&'a WriterTarget],
 ) -> Option<&'a WriterName> {
+    let holder = holders.first().filter(|_| has_starts(subscription));
+    let serving = resolution.serving_writer(holders);
+    serving.or(holder.map(|it| &it.name))
+}
+
+fn has_starts(subscription: &Subscription) -> bool {
     let spec = &subscription.spec;
-    let has_starts = spec.start_from.position == StartPosition::Latest
-        && spec.delivery.mode == DeliveryMode::Exclusive;
-    let holder = holders.first().filter(|_| has_starts);
-    resolution.writer().or(holder.map(|it| &it.name))
+    spec.start_from.position == StartPosition::Latest
+        && spec.delivery.mode == DeliveryMode::Exclusive
 }
 
 pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecision {
@@ -89,13 +97,21 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
         stream_count,
         desired,
     };
-    let size_error = size_error(stream_count, state.subscription.spec.delivery.shards);
-    let resolved = resolved_refs(state.resolution, size_error.clone());
+    let size_error = size_error(state.subscription, state.resolution);
+    let resolved = resolved_refs(state.subscription, state.resolution);
     let outcome = |step, status, reason, text: String| {
         let programmed = DesiredCondition::new(types::PROGRAMMED, status, reason, text);
         decision(step, conditions(state, resolved.clone(), programmed))
     };
     let pending = |step, text: &str| outcome(step, Unknown, reasons::PENDING, text.to_owned());
+    let not_ready = |text| {
+        outcome(
+            SubscriptionAction::Idle,
+            False,
+            reasons::STREAM_NOT_READY,
+            text,
+        )
+    };
     if state.resolution.is_ambiguous() || size_error.is_some() {
         return pending(
             SubscriptionAction::Idle,
@@ -119,12 +135,7 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
             pending(SubscriptionAction::Idle, "The Subscription has no Streams")
         } else {
             let text = "The Streams are not bound to a Writer yet";
-            outcome(
-                SubscriptionAction::Idle,
-                False,
-                reasons::STREAM_NOT_READY,
-                text.to_owned(),
-            )
+            not_ready(text.to_owned())
         }
     };
     let chosen = state.writer.map(|it| &it.name);
@@ -133,12 +144,7 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
     };
     let Some(bootstrapped) = state.writer else {
         let text = format!("Writer {name} is not ready yet");
-        return outcome(
-            SubscriptionAction::Idle,
-            False,
-            reasons::STREAM_NOT_READY,
-            text,
-        );
+        return not_ready(text);
     };
     let put = match put_request(state, name) {
         Ok(put) => put,
@@ -157,6 +163,18 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
         }
         DeclarationLookup::Done(known) => known,
     };
+    let may_keep_streams = known.declared.is_some() && !state.resolution.unlocated().is_empty();
+    if may_keep_streams && state.declared_streams.is_none() {
+        let text = format!("Querying Writer {name}");
+        return pending(
+            SubscriptionAction::FetchStreams(bootstrapped.clone()),
+            &text,
+        );
+    }
+    if put.streams.is_empty() && !has_starts(state.subscription) {
+        let text = format!("Removing the Subscription from Writer {name}");
+        return pending(SubscriptionAction::Remove(bootstrapped.clone()), &text);
+    }
     let wanted = DesiredState::subscription(&put);
     if !known
         .declared
@@ -184,18 +202,14 @@ pub(super) fn decide(state: &SubscriptionObservation<'_>) -> SubscriptionDecisio
         .find(|(_, stream)| !stream.is_programmed);
     if let Some(((namespace, name), _)) = waits {
         let text = format!("Stream {namespace}/{name} is not programmed yet");
-        return outcome(
-            SubscriptionAction::Idle,
-            False,
-            reasons::STREAM_NOT_READY,
-            text,
-        );
+        return not_ready(text);
     }
     let text = format!("Configured in Writer {name}");
     outcome(SubscriptionAction::Idle, True, reasons::AS_EXPECTED, text)
 }
 
-/// Builds the request that declares the subscription with the Streams that are already bound.
+/// Builds the request that declares the subscription with the Streams that are already bound, and
+/// with the [unlocated](StreamResolution::unlocated) ones that the Writer already lists.
 fn put_request(
     state: &SubscriptionObservation<'_>,
     writer: &WriterName,
@@ -220,6 +234,9 @@ fn put_request(
     let mut streams: Vec<String> = bound
         .map(|((namespace, name), _)| format!("{namespace}/{name}"))
         .collect();
+    let mut unlocated = state.resolution.unlocated();
+    let declared = state.declared_streams.unwrap_or_default();
+    streams.extend(declared.iter().filter_map(|name| unlocated.take(name)));
     streams.sort_unstable();
     let start_from = match spec.start_from.position {
         StartPosition::Earliest => pb::StartFrom::Earliest,
@@ -270,101 +287,66 @@ fn is_paused(subscription: &Subscription) -> bool {
     }
 }
 
-/// Explains why the Streams are too many, if they are. A selector can match more at any time.
-fn size_error(count: usize, shards: i32) -> Option<String> {
-    let limit = SUBSCRIPTION_STREAMS_MAX / usize::try_from(shards).unwrap_or(1).max(1);
-    let with = if shards > 1 {
-        format!(" for {shards} shards")
-    } else {
-        String::new()
-    };
-    (count > limit).then(|| {
-        format!(
-            "The Subscription has {count} Streams, which exceeds the limit of {limit}{with}; split \
-             them across several Subscriptions"
-        )
-    })
-}
-
-fn resolved_refs(resolution: &StreamResolution, size_error: Option<String>) -> DesiredCondition {
-    let no =
-        |reason, text: String| DesiredCondition::new(types::RESOLVED_REFS, False, reason, text);
-    let names = |names: &std::collections::BTreeSet<String>| {
-        names
-            .iter()
-            .map(String::as_str)
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
-    let count = resolution.streams.len();
-    if let Some(text) = &resolution.bad_selector {
-        no(
-            reasons::INVALID_SPEC,
-            format!("spec.streamSelector: {text}"),
-        )
-    } else if let Some(text) = size_error {
-        no(reasons::INVALID_SPEC, text)
-    } else if let Some(first) = resolution.forbidden.first() {
-        // A list of all names could push the advice out of the message.
-        let more = match resolution.forbidden.len() - 1 {
-            0 => String::new(),
-            others => format!(" and {others} more"),
-        };
-        let text = format!(
-            "Not every service account of the Subscription may read {first}{more}; add all service \
-             accounts of this Subscription to spec.readers of the Stream, or list only readers in \
-             spec.serviceAccounts, which defaults to the whole namespace. If the Stream is in \
-             another namespace, also check that it exists"
-        );
-        no(reasons::REF_NOT_PERMITTED, text)
-    } else if resolution.writers().len() > 1 {
-        let writers = resolution.writers().into_iter().map(ToString::to_string);
-        let text = format!(
-            "The Streams are bound to multiple Writers ({}); create one Subscription per Writer",
-            writers.collect::<Vec<_>>().join(", ")
-        );
-        no(reasons::INVALID_SPEC, text)
-    } else if !resolution.missing.is_empty() {
-        no(
-            reasons::STREAM_NOT_FOUND,
-            format!("Streams not found: {}", names(&resolution.missing)),
-        )
-    } else if count == 0 {
-        no(
-            reasons::STREAM_NOT_FOUND,
-            "No Stream matches spec.streamSelector".to_owned(),
-        )
-    } else {
-        let text = format!("Resolved {count} Streams");
-        DesiredCondition::new(types::RESOLVED_REFS, True, reasons::AS_EXPECTED, text)
-    }
-}
-
+/// Deployment tools wait for `Ready`, so a change of another object must not withdraw it. A
+/// generation that was ready therefore stays ready, whatever happens to its Streams.
 fn conditions(
     state: &SubscriptionObservation<'_>,
     resolved: DesiredCondition,
     programmed: DesiredCondition,
 ) -> Vec<DesiredCondition> {
-    let ready = if state.is_in_bootstrap {
-        let text = "The Writer and the pushers have this spec";
+    let subscription = state.subscription;
+    let status = subscription.status.as_ref();
+    let previous = status.map(|it| &*it.conditions).unwrap_or_default();
+    let was_ready = true_in_generation(subscription, previous, types::READY).is_some();
+    let ready = if state.is_in_bootstrap || (was_ready && !state.is_bootstrap_full) {
+        let text = if resolved.status == True {
+            "The Writer and the pushers have this spec"
+        } else {
+            "This spec was applied, but its Streams have changed; see the condition ResolvedRefs"
+        };
         DesiredCondition::new(types::READY, True, reasons::READY, text)
     } else {
         missing_entry_condition(state.is_bootstrap_full)
     };
-    let status = state.subscription.status.as_ref();
-    let previous = status.map(|it| &*it.conditions).unwrap_or_default();
-    let mut all = summarize_conditions(state.subscription, previous, resolved, programmed, ready);
-    all.extend(rejected::parking_condition(
-        state.subscription,
-        state.resolution,
-    ));
+    let is_tolerated = |it: &DesiredCondition| {
+        if it.r#type == types::RESOLVED_REFS {
+            was_ready || is_inherited(state.resolution, it, previous)
+        } else {
+            was_ready && OUTAGE_REASONS.contains(&it.reason)
+        }
+    };
+    let mut all = summarize_conditions(
+        subscription,
+        previous,
+        resolved,
+        programmed,
+        ready,
+        is_tolerated,
+    );
+    all.extend(rejected::parking_condition(subscription, state.resolution));
     all
+}
+
+/// Returns whether a Stream or its grant was already lost before this generation, and did not block
+/// readiness then. A pause, a skip or a new setting then blocks no release either. The message names
+/// the Streams and the accounts, so a generation that adds a problem of its own has another message.
+fn is_inherited(
+    resolution: &StreamResolution,
+    resolved: &DesiredCondition,
+    previous: &[Condition],
+) -> bool {
+    let is_lost = !resolution.forbidden.is_empty() || !resolution.missing.is_empty();
+    is_lost
+        && resolved.reason != reasons::INVALID_SPEC
+        && find(previous, types::RESOLVED_REFS).is_some_and(|it| it.message == resolved.message)
+        && find(previous, types::READY).is_some_and(|it| it.reason != resolved.reason)
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use pyramid_crds::Writer;
+    use serde_json::json;
 
     use super::*;
     use crate::controllers::cache::declarations::{Declaration, DeclarationState};
@@ -400,6 +382,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
         writer: Option<WriterTarget>,
         former_writers: Vec<WriterTarget>,
         lookup: DeclarationLookup,
+        declared_streams: Option<Vec<String>>,
         is_in_bootstrap: bool,
         is_bootstrap_full: bool,
     }
@@ -411,6 +394,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 writer: Some(writer_target("w")),
                 former_writers: Vec::new(),
                 lookup,
+                declared_streams: Some(Vec::new()),
                 is_in_bootstrap: true,
                 is_bootstrap_full: false,
             }
@@ -425,6 +409,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 former_writers: &self.former_writers,
                 trust_domain: "td",
                 lookup: &self.lookup,
+                declared_streams: self.declared_streams.as_deref(),
                 is_in_bootstrap: self.is_in_bootstrap,
                 is_bootstrap_full: self.is_bootstrap_full,
             })
@@ -750,7 +735,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
     fn subscription_with_starts_stays_without_streams() {
         let holder = writer_target("w");
         let chosen = |spec: &str, streams| {
-            let subscription = subscription(&format!("{{streams: [{{name: orders}}], {spec}}}"));
+            let subscription = subscription(&format!("{{streamSelector: {{}}, {spec}}}"));
             let resolution = resolve(&subscription, &StreamList(streams));
             choose_writer(&subscription, &resolution, &[&holder]).map(|it| it.name.clone())
         };
@@ -863,7 +848,142 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
             ("Stalled", "True", "RefNotPermitted"),
         ];
         assert_eq!(summary(&decision), expected);
-        let message = &decision.desired[0].message;
-        assert!(message.contains("shop/bills and 1 more; add"), "{message}");
+    }
+
+    /// Stores the conditions of a decision in the status, as the controller does.
+    fn write_status(subscription: &mut Subscription, decision: &SubscriptionDecision) {
+        let conditions = decision.desired.iter().map(|it| {
+            json!({"type": it.r#type, "status": it.status.as_str(), "reason": it.reason,
+                "message": it.message, "observedGeneration": subscription.metadata.generation,
+                "lastTransitionTime": "2030-01-01T00:00:00Z"})
+        });
+        let status = json!({"conditions": conditions.collect::<Vec<_>>()});
+        subscription.status = Some(serde_json::from_value(status).unwrap());
+    }
+
+    /// Returns `web/clicks` with these readers.
+    fn clicks(readers: &str) -> Vec<pyramid_crds::Stream> {
+        let spec = format!("{{writerRef: {{name: w, namespace: a}}, readers: [{readers}]}}");
+        let mut stream = programmed_stream("clicks", &spec);
+        stream.metadata.namespace = Some("web".into());
+        vec![stream]
+    }
+
+    impl Fixture {
+        /// Takes all steps of a reconciliation against a Writer that accepts them. Returns the reasons of
+        /// `Ready` and `ResolvedRefs`, and whether the Subscription is stalled.
+        fn reconcile(
+            &mut self,
+            subscription: &mut Subscription,
+        ) -> (&'static str, &'static str, bool) {
+            let mut stored = self.declared_streams.take().unwrap_or_default();
+            let decision = loop {
+                let decision = self.decide(subscription);
+                match &decision.step {
+                    SubscriptionAction::FetchStreams(_) => {
+                        self.declared_streams = Some(stored.clone())
+                    }
+                    SubscriptionAction::Put { put, .. } => {
+                        stored.clone_from(&put.streams);
+                        self.lookup = DeclarationLookup::Done(DeclarationState {
+                            declared: Some(DesiredState::subscription(put).to_declaration(0, None)),
+                            last_sent: None,
+                        });
+                    }
+                    SubscriptionAction::Remove(_) => {
+                        stored.clear();
+                        self.writer = None;
+                    }
+                    SubscriptionAction::Idle | SubscriptionAction::Retry => break decision,
+                    SubscriptionAction::LookUp(_) => panic!("the lookup is done"),
+                }
+            };
+            self.declared_streams = Some(stored);
+            write_status(subscription, &decision);
+            let all = summary(&decision);
+            (all[0].2, all[1].2, all.iter().any(|it| it.0 == "Stalled"))
+        }
+    }
+
+    const GUEST_SPEC: &str = "{streams: [{name: clicks, namespace: web}], serviceAccounts: [x]}";
+    const GRANT: &str = "{namespace: shop, serviceAccount: x}";
+    const HEALTHY: (&str, &str, bool) = ("Ready", "AsExpected", false);
+
+    #[test]
+    fn lost_stream_stays_declared_and_ready() {
+        let own = || vec![programmed_stream("orders", BOUND_SPEC)];
+        let named = "{streams: [{name: orders}]}";
+        let unbound = vec![stream("shop", "orders", "{}")];
+        for (spec, before, after, reason, is_kept) in [
+            (
+                GUEST_SPEC,
+                clicks(GRANT),
+                clicks(""),
+                "RefNotPermitted",
+                true,
+            ),
+            (
+                GUEST_SPEC,
+                clicks(GRANT),
+                Vec::new(),
+                "RefNotPermitted",
+                true,
+            ),
+            (named, own(), Vec::new(), "StreamNotFound", true),
+            (named, own(), unbound, "AsExpected", true),
+            (
+                "{streamSelector: {}}",
+                own(),
+                Vec::new(),
+                "StreamNotFound",
+                false,
+            ),
+        ] {
+            let mut subscription = subscription(spec);
+            let mut fixture = Fixture::new(before.clone(), empty_lookup());
+            assert_eq!(fixture.reconcile(&mut subscription), HEALTHY);
+            let declared = fixture.declared_streams.clone().filter(|_| is_kept);
+            fixture.streams = StreamList(after);
+            assert_eq!(
+                fixture.reconcile(&mut subscription),
+                ("Ready", reason, false)
+            );
+            assert_eq!(fixture.declared_streams, Some(declared.unwrap_or_default()));
+
+            // A new operator does not know the Writer yet.
+            let mut restarted = Fixture::new(fixture.streams.0, DeclarationLookup::Pending);
+            restarted.writer = None;
+            restarted.is_in_bootstrap = false;
+            assert_eq!(
+                restarted.reconcile(&mut subscription),
+                ("Ready", reason, false)
+            );
+            let mut restored = Fixture::new(before, empty_lookup());
+            assert_eq!(restored.reconcile(&mut subscription), HEALTHY);
+        }
+    }
+
+    #[test]
+    fn only_a_spec_with_its_own_problem_is_not_ready() {
+        let lost = ("Ready", "RefNotPermitted", false);
+        let stalled = ("RefNotPermitted", "RefNotPermitted", true);
+        let with = |more: &str| GUEST_SPEC.replace("[x]", more);
+        for (spec, expected, streams) in [
+            (with("[x], state: Paused"), lost, &["web/clicks"][..]),
+            (with("[x, z]"), stalled, &["web/clicks"]),
+            (GUEST_SPEC.replace("clicks", "views"), stalled, &[]),
+        ] {
+            let mut guest = subscription(GUEST_SPEC);
+            let mut fixture = Fixture::new(clicks(GRANT), empty_lookup());
+            fixture.reconcile(&mut guest);
+            fixture.streams = StreamList(clicks(""));
+            fixture.reconcile(&mut guest);
+            guest.spec = subscription(&spec).spec;
+            guest.metadata.generation = Some(5);
+            for _ in 0..2 {
+                assert_eq!(fixture.reconcile(&mut guest), expected, "{spec}");
+            }
+            assert_eq!(fixture.declared_streams.unwrap(), streams);
+        }
     }
 }

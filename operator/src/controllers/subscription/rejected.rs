@@ -111,7 +111,9 @@ pub(super) fn parking_condition(
         let problem = if subscription.metadata.namespace.as_ref() == Some(&key.0) {
             "does not exist; create this Stream"
         } else {
-            "does not exist, or does not let this namespace append; check its spec.appenders"
+            "does not exist, or does not let this namespace append; add the Subscription's accounts \
+             to its spec.appenders. A new list replaces the default, so start it with \
+             {serviceAccount: \"*\"} to keep the access of the Stream's own namespace"
         };
         return no(reasons::PARKING_TARGET_INVALID, problem.to_owned());
     };

@@ -44,7 +44,8 @@ pub(super) enum Error {
     #[error(
         "no Stream or Subscription grants access to service account {namespace}/{account}; add it \
          to spec.appenders or spec.readers of a Stream, or annotate the pod with \
-         pyramid.dev/subscriptions or pyramid.dev/append"
+         pyramid.dev/subscriptions or pyramid.dev/append. A new list replaces the default, so start it \
+         with {{serviceAccount: \"*\"}} to keep the access of the Stream's own namespace"
     )]
     NotAuthorized { namespace: String, account: String },
     /// The CSR is invalid.
