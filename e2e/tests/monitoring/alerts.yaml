@@ -399,6 +399,36 @@ tests:
           - exp_labels: {severity: warning, namespace: a, writer: bad}
   - interval: 1m
     input_series:
+      # The leader changes, and misses a scrape.
+      - {series: 'pyramid_operator_subscription_unresolved{pod="a",namespace="a",subscription="lost",reason="RefNotPermitted"}', values: 1x11 stale}
+      - {series: 'pyramid_operator_subscription_unresolved{pod="b",namespace="a",subscription="lost",reason="RefNotPermitted"}', values: _x13 1x5 stale}
+      - {series: 'pyramid_operator_subscription_unresolved{pod="a",namespace="a",subscription="new",reason="StreamNotFound"}', values: 1x3 stale}
+    alert_rule_test:
+      - {alertname: PyramidSubscriptionUnresolved, eval_time: 9m}
+      - alertname: PyramidSubscriptionUnresolved
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, subscription: lost}
+      - {alertname: PyramidSubscriptionUnresolved, eval_time: 22m}
+  - interval: 1m
+    input_series:
+      # A new reason keeps the timer running.
+      - {series: 'pyramid_operator_stream_outbox_not_sending{namespace="a",stream="gone",reason="RowsWaiting"}', values: 1x7 stale}
+      - {series: 'pyramid_operator_stream_outbox_not_sending{namespace="a",stream="gone",reason="NoPushers"}', values: _x8 1x12}
+      - {series: 'pyramid_operator_stream_outbox_not_sending{namespace="a",stream="job",reason="NeverReported"}', values: 1x20}
+      - {series: 'pyramid_operator_stream_outbox_not_sending{namespace="a",stream="paused",reason="Paused"}', values: 1x20}
+      - {series: 'pyramid_operator_stream_outbox_not_sending{namespace="a",stream="outage",reason="AdminUnreachable"}', values: 1x20}
+      # These are the Streams without an outbox.
+      - {series: 'pyramid_operator_object_conditions{type="OutboxSending",status="Unknown",kind="Stream"}', values: 9x20}
+    alert_rule_test:
+      - {alertname: PyramidOutboxNotSending, eval_time: 14m}
+      - alertname: PyramidOutboxNotSending
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: a, stream: gone}
+          - exp_labels: {severity: warning, namespace: a, stream: job}
+  - interval: 1m
+    input_series:
       - {series: 'pyramid_operator_object_conditions{type="Stalled",status="True",kind="Writer"}', values: 0x20}
       - {series: 'pyramid_operator_object_conditions{type="Stalled",status="True",kind="Stream"}', values: 2x20}
       - {series: 'pyramid_operator_object_conditions{type="Stalled",status="False",kind="Writer"}', values: 1x20}

@@ -148,6 +148,13 @@ def start_operator(run, programs):
     settings.write_text(output(*kubectl, "get", "configmap", "pyramid-operator", "--namespace", NAMESPACE,
                                "--output", r"jsonpath={.data.settings\.yaml}"))
     output(*kubectl, "apply", "-f", EXAMPLES / "stream.yaml", "-f", EXAMPLES / "subscription.yaml")
+    # Only objects with a problem have series of their own: a missing Stream, and the outbox of a Job.
+    output(*kubectl, "apply", "-f", "-", input=json.dumps({
+        "apiVersion": "pyramid.dev/v1", "kind": "Subscription", "metadata": {"name": "lost"},
+        "spec": {"streams": [{"name": "missing"}]}}))
+    output(*kubectl, "patch", "pstr/orders", "--subresource", "status", "--type", "merge", "--patch", json.dumps({
+        "status": {"conditions": [{"type": "OutboxSending", "status": "Unknown", "reason": "NeverReported",
+                                   "message": "", "lastTransitionTime": "2030-01-01T00:00:00Z"}]}}))
     run.start("operator", programs / "pyramid-operator", "--settings", settings, "--pod-namespace", NAMESPACE,
               "--pod-name", "pyramid-operator-0", "--identity-dir", run.directory / "identity", "--ops-listen", ops,
               "--webhook-listen", f"{LOOPBACK}:0", "--issuer-listen", f"{LOOPBACK}:0", KUBECONFIG=str(config))

@@ -230,6 +230,16 @@ spec:
           annotations:
             summary: Records are waiting, but no Pod consumes the Subscription.
             runbook_url: {{ $runbooks }}#pyramidsubscriptionnopushers
+        - alert: PyramidSubscriptionUnresolved
+          # Only the operator's leader reports objects, and a failover must not resolve the alert.
+          expr: max by (namespace, subscription) (pyramid_operator_subscription_unresolved)
+          for: 10m
+          keep_firing_for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: A Subscription lacks one of its Streams, or may not read it.
+            runbook_url: {{ $runbooks }}#pyramidsubscriptionunresolved
         - alert: PyramidUnreadRecordsExpiring
           expr: max by (namespace, subscription) (pyramid_writer_subscription_expiring_records) > 0
           for: 1m
@@ -275,6 +285,18 @@ spec:
           annotations:
             summary: Records that an application has committed are not reaching their stream.
             runbook_url: {{ $runbooks }}#pyramidoutboxstuck
+        - alert: PyramidOutboxNotSending
+          # The operator also reports outboxes without a pusher. An outage of the Writer has its own alerts.
+          expr: >-
+            max by (namespace, stream)
+            (pyramid_operator_stream_outbox_not_sending{reason!~"Paused|AdminUnreachable"})
+          for: 15m
+          keep_firing_for: 2m
+          labels:
+            severity: warning
+          annotations:
+            summary: An outbox has no sender left, or its sender does not send all rows.
+            runbook_url: {{ $runbooks }}#pyramidoutboxnotsending
         - alert: PyramidOutboxLostTransactions
           # The database keeps the list, so the alert returns after a rollout or an outage.
           expr: max by (namespace, stream) (pyramid_pusher_outbox_lost_transactions) > 0
