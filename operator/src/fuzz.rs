@@ -27,7 +27,7 @@ pub type FuzzTarget = fn(&[u8]);
 pub const TARGETS: [(&str, FuzzTarget); 2] = [("review", review), ("annotations", annotations)];
 
 /// The injection annotations, in the order of the input lines.
-const ANNOTATIONS: [&str; 11] = [
+const ANNOTATIONS: [&str; 12] = [
     annotation::SUBSCRIPTIONS,
     annotation::APPEND,
     annotation::INJECT,
@@ -39,6 +39,7 @@ const ANNOTATIONS: [&str; 11] = [
     annotation::KAFKA,
     annotation::OUTBOX,
     annotation::OUTBOX_SECRET,
+    annotation::OUTBOX_URL,
 ];
 
 /// A cache that contains only the Subscription `orders`.

@@ -210,7 +210,13 @@ async fn serve_probes_during<T>(
 ) -> Result<T, Error> {
     let accept = bind(config.ops_listen).await?.for_probes();
     let until = CancellationToken::new();
-    let probes = ops::serve(accept, Arc::new(StartupHealth), Registry::default(), until);
+    let probes = ops::serve(
+        accept,
+        Arc::new(StartupHealth),
+        Registry::default(),
+        ops::MetricsAccess::Open,
+        until,
+    );
     tokio::select! {
         biased;
         started = start => started,
@@ -322,7 +328,13 @@ async fn serve(
     spawn(
         tasks,
         "health and metrics",
-        ops::serve(listener, probes, registry, stopped()),
+        ops::serve(
+            listener,
+            probes,
+            registry,
+            ops::MetricsAccess::Open,
+            stopped(),
+        ),
     );
     Ok(())
 }

@@ -28,6 +28,7 @@ use pyramid_protocol::{SpiffeId, StreamName};
 use pyramid_runtime::net::{Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
+use pyramid_telemetry::ops::MetricsAccess;
 use pyramid_tls::Tls;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -155,6 +156,7 @@ pub fn run_with(
             pod: config.pod_name,
             outboxes: config.outbox.into_iter().collect(),
             runs_to_completion: config.runs_to_completion,
+            metrics_access: MetricsAccess::PodUid(config.pod_uid),
             readiness: config.readiness,
             pushes_max: config.pushes_max,
             memory_bytes: config.memory_bytes,

@@ -15,7 +15,7 @@ use pyramid_runtime::net::{self, Accept, Connect, TcpAccept, TcpConnect};
 use pyramid_runtime::{Entropy, SystemClock, SystemEntropy};
 use pyramid_storage::{Fetcher, HttpSettings};
 use pyramid_telemetry::metrics::{Certificate, Registry, WatchCertificate};
-use pyramid_telemetry::ops;
+use pyramid_telemetry::ops::{self, MetricsAccess};
 use pyramid_tls::{Tls, TlsStatus};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
@@ -258,6 +258,7 @@ pub fn run_with(
             workload: String::new(),
             outboxes: config.outboxes,
             runs_to_completion: false,
+            metrics_access: MetricsAccess::Open,
             readiness,
             pushes_max,
             memory_bytes: config.memory_bytes,
@@ -294,6 +295,7 @@ pub(crate) struct PusherParts {
     pub(crate) outboxes: Vec<outbox::Config>,
     /// Whether the pusher's Pod ends when its application exits.
     pub(crate) runs_to_completion: bool,
+    pub(crate) metrics_access: MetricsAccess,
     pub(crate) readiness: Readiness,
     pub(crate) pushes_max: usize,
     pub(crate) memory_bytes: usize,
@@ -346,7 +348,7 @@ pub(crate) async fn serve(
     let outputs = Arc::new(Outputs::new(routes.clone(), &parts.outboxes));
     let outboxes = Outbox::all(parts.outboxes);
     let registry = metrics.registry(board.clone(), &outboxes, routes.clone(), parts.certificate);
-    let (mut watching, ops) = serve_ops(ops, &vitals, registry);
+    let (mut watching, ops) = serve_ops(ops, &vitals, registry, parts.metrics_access);
     watching.spawn(board.clone().log_stalls());
     let shares = MemoryShares::of(parts.memory_bytes);
     let budgets = shares.subscription_budgets(subscriptions.len());
@@ -457,13 +459,14 @@ fn serve_ops(
     ops: Option<BoundListener>,
     vitals: &Arc<HealthSampler>,
     registry: Registry,
+    access: MetricsAccess,
 ) -> (JoinSet<()>, Option<SocketAddr>) {
     let mut watching = JoinSet::new();
     let address = ops.map(|(address, accept)| {
         watching.spawn(Arc::clone(vitals).run_heartbeat());
         let health = Arc::clone(vitals);
         let never = CancellationToken::new();
-        watching.spawn(ops::serve(accept, health, registry, never));
+        watching.spawn(ops::serve(accept, health, registry, access, never));
         address
     });
     (watching, address)

@@ -1,16 +1,21 @@
 //! Serves health probes and metrics over plain HTTP, for the kubelet and Prometheus.
 //!
-//! The port is unauthenticated, so all resources are bounded. A connection carries one request
+//! Anyone may connect to the port, so all resources are bounded. A connection carries one request
 //! without a body and must finish within [`CONNECTION_TIMEOUT`]. Above [`CONNECTIONS_MAX`], a new
 //! connection evicts the oldest one from the address with the most connections, so idle clients
 //! cannot block probes. Metrics are collected at most once per [`METRICS_AGE_MAX`].
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{
-    Method, Request, Response, StatusCode,
+    Method, Request, Response, StatusCode, Uri,
     body::Incoming,
     header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue},
     server::conn::http1,
@@ -55,9 +60,39 @@ const PATHS: &str = "/healthz  liveness probe\n\
                      /startupz startup probe\n\
                      /metrics  metrics in OpenMetrics format\n";
 
+const UID_MISSING: &str = "request /metrics?pod_uid=UID with this Pod's metadata.uid; \
+                           see docs/guides/monitor.md#who-may-read-the-metrics\n";
+
+/// The clients that may read the metrics.
+#[derive(Debug)]
+pub enum MetricsAccess {
+    /// Every client that reaches the port.
+    Open,
+    /// Clients on localhost, and those that send the Pod's UID as the parameter `pod_uid`.
+    ///
+    /// The UID is random, and a client that can read it from the API server can read the names in the
+    /// Pod's annotations too. A token for all Pods would not work, because a scraper would also send
+    /// that token to the Pods of each tenant.
+    PodUid(String),
+}
+
+impl MetricsAccess {
+    fn admits(&self, source: IpAddr, query: &str) -> bool {
+        let Self::PodUid(uid) = self else {
+            return true;
+        };
+        // A mesh's proxy forwards foreign requests from other loopback addresses.
+        let source = source.to_canonical();
+        let is_local = source == Ipv4Addr::LOCALHOST || source == Ipv6Addr::LOCALHOST;
+        let is_uid = |parameter: &str| parameter.strip_prefix("pod_uid=") == Some(uid);
+        is_local || (!uid.is_empty() && query.split('&').any(is_uid))
+    }
+}
+
 struct OpsServer {
     health: Arc<dyn Health>,
     registry: Registry,
+    access: MetricsAccess,
     cached_metrics: Mutex<Option<(Instant, Bytes)>>,
 }
 
@@ -66,11 +101,13 @@ pub async fn serve(
     accept: impl Accept,
     health: Arc<dyn Health>,
     registry: Registry,
+    access: MetricsAccess,
     shutdown: CancellationToken,
 ) {
     let ops = Arc::new(OpsServer {
         health,
         registry,
+        access,
         cached_metrics: Mutex::default(),
     });
     let mut connections = JoinSet::new();
@@ -100,8 +137,9 @@ pub async fn serve(
 }
 
 async fn serve_connection(ops: Arc<OpsServer>, connection: AcceptedConnection, mut permit: Permit) {
+    let source = connection.peer().source();
     let service = service_fn(move |request: Request<Incoming>| {
-        let response = ops.handle(request.method(), request.uri().path());
+        let response = ops.handle(source, request.method(), request.uri());
         async move { Ok::<_, Infallible>(response) }
     });
     let serving = http1::Builder::new()
@@ -125,7 +163,7 @@ async fn serve_connection(ops: Arc<OpsServer>, connection: AcceptedConnection, m
 }
 
 impl OpsServer {
-    fn handle(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    fn handle(&self, source: IpAddr, method: &Method, uri: &Uri) -> Response<Full<Bytes>> {
         if *method != Method::GET && *method != Method::HEAD {
             let mut response = text(
                 StatusCode::METHOD_NOT_ALLOWED,
@@ -136,10 +174,13 @@ impl OpsServer {
                 .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return response;
         }
-        match path {
+        match uri.path() {
             "/healthz" => probe_response(self.health.alive()),
             "/readyz" => probe_response(self.health.ready()),
             "/startupz" => probe_response(self.health.started()),
+            "/metrics" if !self.access.admits(source, uri.query().unwrap_or_default()) => {
+                text(StatusCode::FORBIDDEN, UID_MISSING)
+            }
             "/metrics" => {
                 let mut response = Response::new(Full::new(self.metrics()));
                 let kind = HeaderValue::from_static(metrics::CONTENT_TYPE);
@@ -182,4 +223,29 @@ fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
     );
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remote_clients_need_the_uid_of_the_pod() {
+        for (uid, source, query, expected) in [
+            ("u-1", "10.0.0.7", "pod_uid=u-1", true),
+            ("u-1", "fd00::7", "format=text&pod_uid=u-1", true),
+            ("u-1", "127.0.0.1", "", true),
+            ("u-1", "::ffff:127.0.0.1", "", true),
+            ("u-1", "::1", "", true),
+            ("u-1", "10.0.0.7", "", false),
+            ("u-1", "10.0.0.7", "pod_uid=u-12", false),
+            ("u-1", "10.0.0.7", "pod_uid=u-", false),
+            ("u-1", "127.0.0.6", "", false),
+            ("", "10.0.0.7", "pod_uid=", false),
+        ] {
+            let access = MetricsAccess::PodUid(uid.to_owned());
+            let is_admitted = access.admits(source.parse().unwrap(), query);
+            assert_eq!(is_admitted, expected, "{source} with {query:?}");
+        }
+    }
 }

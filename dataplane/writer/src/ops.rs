@@ -68,7 +68,8 @@ impl Ops {
             let health = Arc::clone(&health_sampler);
             tasks.spawn(Arc::clone(&health_sampler).sample_forever());
             let stop = stop.clone();
-            tasks.spawn(ops::serve(accept, health, registry, stop));
+            let access = ops::MetricsAccess::Open;
+            tasks.spawn(ops::serve(accept, health, registry, access, stop));
         }
         Self {
             metrics,

@@ -36,7 +36,6 @@ async fn example_manifests_are_accepted() {
         "external-secrets",
         "gitops",
         "outside-producers",
-        "private-metrics",
     ];
     let files = directories
         .iter()
@@ -59,7 +58,7 @@ async fn example_manifests_are_accepted() {
             accepted += 1;
         }
     }
-    assert_eq!(accepted, 10);
+    assert_eq!(accepted, 9);
 }
 
 #[tokio::test]

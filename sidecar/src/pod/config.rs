@@ -46,7 +46,7 @@ pub struct Args {
     #[arg(long, env = "PYRAMID_POD_NAMESPACE")]
     pod_namespace: String,
 
-    /// UID of the pod, used in logs.
+    /// UID of the pod. A client outside the pod must send it to read the metrics.
     #[arg(long, env = "PYRAMID_POD_UID", default_value = "")]
     pod_uid: String,
 

@@ -84,6 +84,7 @@ fn serve(registry: Registry) -> (PipeConnect, JoinSet<()>) {
         accept,
         health,
         registry,
+        ops::MetricsAccess::Open,
         CancellationToken::new(),
     ));
     (connections, server)

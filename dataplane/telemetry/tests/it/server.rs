@@ -60,6 +60,7 @@ impl Server {
             accept,
             Arc::new(health.clone()),
             registry,
+            ops::MetricsAccess::Open,
             shutdown.clone(),
         ));
         Self {

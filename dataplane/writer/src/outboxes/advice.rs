@@ -51,7 +51,7 @@ impl<'a> Pusher<'a> {
 
     fn url(self) -> &'static str {
         if self.is_in_pod() {
-            "the key uri of the Secret that the annotation pyramid.dev/outbox-secret names"
+            "the Secret in the annotation pyramid.dev/outbox-secret, or pyramid.dev/outbox-url"
         } else if self.0.has_url_file {
             "the file uri of --outbox-dir"
         } else {

@@ -298,7 +298,8 @@ async fn history_is_read_through_the_writer_while_signing_fails() {
             ..read("a", 0)
         };
         let items = writer.read(request).await;
-        let (mut records, mut locations) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut locations = 0;
         for item in &items {
             records.extend(crate::harness::values(item));
             locations += u32::from(matches!(item, pb::read_response::Item::Chunk(_)));

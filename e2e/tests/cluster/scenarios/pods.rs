@@ -197,7 +197,7 @@ pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyho
     shop.delete().await
 }
 
-/// The API server can scrape every program through an IPv6-only Service, even if IPv4 is the
+/// The API server can probe every program through an IPv6-only Service, even if IPv4 is the
 /// primary family.
 pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "ipv6-clients").await?;
@@ -231,10 +231,10 @@ pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Re
                  spec: {{ipFamilies: [IPv6], selector: {{{label}}}, ports: [{{port: {port}}}]}}\n"
             ))
             .await?;
-        let path = format!("/api/v1/namespaces/{namespace}/services/{name}:{port}/proxy/metrics");
+        let path = format!("/api/v1/namespaces/{namespace}/services/{name}:{port}/proxy/healthz");
         let responds = async || {
             let page = cluster.kubectl(&["get", "--raw", &path]).await?;
-            Ok(page.contains("# TYPE "))
+            Ok(page.trim() == "ok")
         };
         cluster
             .wait_for(&format!("{path} responds"), DEADLINE, responds)

@@ -10,9 +10,7 @@ use super::cli::CliUser;
 use super::host_programs::HostPrograms;
 use super::shop::{Shop, TIMEOUT_FLAG};
 
-const PUSHER_POLICY: &str = include_str!("../../../../docs/examples/private-metrics/pushers.yaml");
-
-/// Prints the metrics at a host and a port, or `blocked` if it cannot connect.
+/// Prints the page at a host, a port and a path, or `blocked` if it cannot connect or is forbidden.
 const SCRAPE_SCRIPT: &str = "
 import http.client, sys
 connection = http.client.HTTPConnection(sys.argv[1], int(sys.argv[2]), timeout=10)
@@ -21,18 +19,18 @@ try:
 except (ConnectionRefusedError, TimeoutError):
     print('blocked')
 else:
-    connection.request('GET', '/metrics')
-    print(connection.getresponse().read().decode())
+    connection.request('GET', sys.argv[3])
+    response = connection.getresponse()
+    print('blocked' if response.status == 403 else response.read().decode())
 ";
 
-/// A Pod in `monitoring` reads the metrics of the Writer and the operators, and another tenant's Pod
-/// cannot. The example's policy does the same for a pusher.
+/// A Pod in `monitoring` reads the metrics of the Writer, the operators and a pusher, and another
+/// tenant's Pod cannot. Like the chart's `PodMonitor`, only the former knows the UID of each Pod.
 pub(crate) async fn only_monitoring_reads_the_metrics(cluster: &Cluster) -> anyhow::Result<()> {
     let programs = HostPrograms::find(cluster).await?;
     let owner = Shop::new(cluster, "private-names").await?;
     let neighbour = Shop::new(cluster, "neighbour").await?;
     let monitoring = Shop::new(cluster, "monitoring").await?;
-    owner.apply(PUSHER_POLICY).await?;
     owner.apply_examples(&["stream", "producer"]).await?;
     let idle = json!({"command": [programs.python, "-c", "import signal; signal.pause()"]});
     let scraper = programs.deployment("scraper", &json!({}), idle);
@@ -43,7 +41,6 @@ pub(crate) async fn only_monitoring_reads_the_metrics(cluster: &Cluster) -> anyh
         shop.kubectl(&["rollout", "status", "deployment/scraper", TIMEOUT_FLAG])
             .await?;
     }
-    // The kubelet's probes pass the policy.
     owner.wait_producer().await?;
 
     let system = Shop::system(cluster);
@@ -61,14 +58,16 @@ pub(crate) async fn only_monitoring_reads_the_metrics(cluster: &Cluster) -> anyh
         let pods = ["pods", "--selector", label];
         let addresses = home.get(&pods, "{.items[*].status.podIPs[*].ip}").await?;
         ensure!(!addresses.trim().is_empty(), "no Pod has the label {label}");
+        let uid = home.get(&pods, "{.items[0].metadata.uid}").await?;
+        let with_uid = format!("/metrics?pod_uid={uid}");
         for address in addresses.split_whitespace() {
             let exec = ["exec", "deployment/scraper", "--", &programs.python];
-            let scrape = [&exec[..], &["-c", SCRAPE_SCRIPT, address, port]].concat();
+            let scrape = |path| [&exec[..], &["-c", SCRAPE_SCRIPT, address, port, path]].concat();
             // The network plugin needs a moment to learn of new Pods.
             let is_private = async || {
-                let allowed = monitoring.kubectl(&scrape).await?;
+                let allowed = monitoring.kubectl(&scrape(&with_uid)).await?;
                 ensure!(allowed.contains(expected), "monitoring got {allowed:.200}");
-                let denied = neighbour.kubectl(&scrape).await?;
+                let denied = neighbour.kubectl(&scrape("/metrics")).await?;
                 ensure!(denied.trim() == "blocked", "a tenant got {denied:.200}");
                 Ok(true)
             };

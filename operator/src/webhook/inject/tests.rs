@@ -793,7 +793,8 @@ fn outbox_files(pod: &Value) -> String {
     let volume = injected["spec"]["volumes"].as_array().unwrap().last();
     let sources = volume.unwrap()["projected"]["sources"].as_array().unwrap();
     let file = |source: &Value| {
-        let (secret, field) = (&source["secret"], &source["downwardAPI"]["items"][0]);
+        let secret = &source["secret"];
+        let field = &source["downwardAPI"]["items"][0];
         let item = &secret["items"][0];
         match secret.is_null() {
             true => format!("{}={}", field["path"], field["fieldRef"]["fieldPath"]),
