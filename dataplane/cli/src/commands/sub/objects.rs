@@ -173,7 +173,7 @@ fn to_stopped_outbox(stream: &Stream) -> Option<StoppedOutbox> {
             reasons::ROWS_WAITING => OutboxState::RowsWaiting,
             reasons::PAUSED => OutboxState::Paused,
             reasons::ROWS_WITHHELD => OutboxState::RowsWithheld,
-            reasons::NO_PUSHERS => OutboxState::NoSender,
+            reasons::NO_PUSHERS | reasons::NEVER_REPORTED => OutboxState::NoSender,
             reasons::BACKFILLING => OutboxState::Backfilling,
             _ => OutboxState::RowsUnknown,
         },
@@ -485,7 +485,9 @@ fn to_subscription(object: &Object, streams_max: u32) -> anyhow::Result<Subscrip
             namespace: object.namespace(),
         },
         paused,
-        is_not_ready: condition(types::READY) != Some("True"),
+        // `Ready` stays true after a lost grant, so that a release does not fail.
+        is_not_ready: condition(types::READY) != Some("True")
+            || condition(types::RESOLVED_REFS) == Some("False"),
         // The status lists halted and retrying streams first, so these cover omitted ones too.
         has_halted_stream: streams.iter().any(StreamProgress::is_halted),
         has_retrying_stream: streams.iter().any(|stream| stream.is(PushState::Retrying)),
@@ -580,6 +582,7 @@ fn message(status: &SubscriptionStatus) -> String {
     }
     let problem = with(types::READY, "False")
         .or_else(|| with(types::READY, "Unknown"))
+        .or_else(|| with(types::RESOLVED_REFS, "False"))
         .or_else(|| with(types::DELIVERING, "False"))
         .or_else(|| with(types::CAUGHT_UP, "Unknown"))
         .or_else(|| with(types::PARKING_READY, "False"));
@@ -667,6 +670,12 @@ mod tests {
                 &[("Ready", "False", "no stream")],
                 "NOT_READY",
                 "Why: no stream",
+            ),
+            (
+                &none,
+                &[ready, ("ResolvedRefs", "False", "no grant")],
+                "NOT_READY",
+                "Why: no grant",
             ),
             (&none, &[], "NOT_READY", unseen),
             (

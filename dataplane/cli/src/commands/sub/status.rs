@@ -35,7 +35,7 @@ Once a subscription has parked records, PARKED and LAST-PARKED show how many, an
 
 States, of which the first that applies is shown:
   HALTED      A stream needs manual intervention; see `pyramid sub status NAME`
-  NOT_READY   The operator has not applied the Subscription
+  NOT_READY   The Subscription is not applied, or lacks a Stream or a grant
   PAUSED      Delivery is paused
   RETRYING    Delivery is failing, or has made no progress for 30 s
   NO_PUSHER   No pusher is attached
