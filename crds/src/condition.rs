@@ -191,6 +191,8 @@ pub mod reasons {
     pub const BACKFILLING: &str = "Backfilling";
     /// `OutboxSending`: a Job has started with an outbox, but no pusher has reported to the Writer.
     pub const NEVER_REPORTED: &str = "NeverReported";
+    /// `OutboxSending`: a Job has started with an outbox, and its pusher has reported only problems.
+    pub const NEVER_SENT: &str = "NeverSent";
     /// `OutboxSending`: a pusher cannot count all rows of its database.
     pub const ROWS_UNKNOWN: &str = "RowsUnknown";
 

@@ -159,15 +159,17 @@ impl<'a> Pusher<'a> {
                 "Rows that the stream lacks have expired in {database}. If they cannot be restored, {}. ",
                 self.review(stream)
             ),
-            "NOT_FOUND" | "DENIED" => format!(
-                "The Writer refuses the pusher, whose {} must be among the stream's appenders and \
-                 readers. ",
-                if self.is_in_pod() {
-                    "service account"
-                } else {
-                    "identity"
-                }
-            ),
+            "NOT_FOUND" | "DENIED" if self.is_in_pod() => {
+                "The Writer refuses the pusher, whose service account must be among the stream's \
+                 appenders and readers. A new list replaces the default, so start it with \
+                 {serviceAccount: \"*\"} to keep the access of the Stream's own namespace. "
+                    .to_owned()
+            }
+            "NOT_FOUND" | "DENIED" => {
+                "The Writer refuses the pusher, whose identity must be among the stream's appenders \
+                 and readers. "
+                    .to_owned()
+            }
             _ => String::new(),
         };
         format!(

@@ -31,6 +31,12 @@ const DETAILS_PER_ROUND_MAX: usize = 50;
 /// The column and the condition of a Stream that has an outbox.
 type OutboxView = (String, DesiredCondition);
 
+/// What becomes of the outbox that a Stream shows.
+enum Update {
+    Keep,
+    Write(Option<OutboxView>),
+}
+
 /// Writes the changed reasons of each round at once, and changed texts as the throttle allows.
 pub(super) async fn write_outboxes(
     cache: &Cache,
@@ -50,9 +56,7 @@ pub(super) async fn write_outboxes(
             consume_budget().await;
             let Ok(stream) = &guarded.0 else { continue };
             let view = view(cache, stream, &writers, &receiver.borrow());
-            let has_report =
-                (view.as_ref()).is_some_and(|it| it.1.reason != reasons::ADMIN_UNREACHABLE);
-            if has_report || shown_reason(stream) != Some(reasons::NEVER_REPORTED) {
+            if let Update::Write(view) = update(shown_reason(stream), view) {
                 write(cache, &mut throttle, &mut details_left, stream, view).await;
             }
         }
@@ -60,8 +64,26 @@ pub(super) async fn write_outboxes(
     }
 }
 
+/// Keeps the outbox of a first Job in view until that outbox has worked. Without a cursor, the Writer
+/// forgets the Job's report when its leader changes, and after a day.
+fn update(shown: Option<&str>, mut view: Option<OutboxView>) -> Update {
+    if matches!(shown, Some(reasons::NEVER_REPORTED | reasons::NEVER_SENT)) {
+        let Some((_, condition)) = &mut view else {
+            return Update::Keep;
+        };
+        match condition.reason {
+            reasons::ADMIN_UNREACHABLE => return Update::Keep,
+            reasons::OUTBOX_FAILING | reasons::ROWS_WAITING | reasons::ROWS_UNKNOWN => {
+                condition.reason = reasons::NEVER_SENT;
+            }
+            _ => {}
+        }
+    }
+    Update::Write(view)
+}
+
 /// Shows that a Pod has started with an outbox for a Stream, unless the Stream already shows one. The
-/// condition stays until the Writer knows an outbox of the Stream.
+/// condition stays until an outbox of the Stream works.
 pub(crate) async fn expect_outbox_report(
     client: &kube::Client,
     namespace: &str,
@@ -199,5 +221,44 @@ async fn write(
         cache
             .publish_event(stream, EventType::Warning, problem.reason, &problem.message)
             .await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the reason that a Stream shows after each of these reasons of the Writer.
+    fn shown_after(first: &'static str, reported: &[Option<&'static str>]) -> Vec<&'static str> {
+        let mut shown = Some(first);
+        let step = |reason: &Option<&'static str>| {
+            let condition = |it| DesiredCondition::new(types::OUTBOX_SENDING, False, it, "");
+            let view = reason.map(|it| (String::new(), condition(it)));
+            if let Update::Write(view) = update(shown, view) {
+                shown = view.map(|it| it.1.reason);
+            }
+            shown.unwrap_or("none")
+        };
+        reported.iter().map(step).collect()
+    }
+
+    #[test]
+    fn first_job_is_shown_until_its_outbox_works() {
+        let reported = [
+            None,
+            Some("OutboxFailing"),
+            Some("AdminUnreachable"),
+            None,
+            Some("AsExpected"),
+            None,
+        ];
+        assert_eq!(
+            shown_after("NeverReported", &reported).join(" "),
+            "NeverReported NeverSent NeverSent NeverSent AsExpected none"
+        );
+        assert_eq!(
+            shown_after("AsExpected", &reported[1..]).join(" "),
+            "OutboxFailing AdminUnreachable none AsExpected none"
+        );
     }
 }

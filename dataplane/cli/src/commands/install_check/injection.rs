@@ -218,11 +218,6 @@ fn finding(
         Admission::NotInjected => {
             let causes = "it is excluded by a label or the chart values, or the operator did not \
                           respond and injector.failurePolicy admits Pods anyway";
-            if workloads.is_empty() {
-                let message =
-                    format!("pushers are not injected in namespace {namespace}: {causes}");
-                return CheckFinding::info(CHECK_NAME, message);
-            }
             failed(
                 format!("{pod} gets no pusher in namespace {namespace}: {causes}"),
                 format!("kubectl describe namespace {namespace}"),
@@ -314,12 +309,12 @@ mod tests {
 
     #[test]
     fn only_an_injected_pod_passes() {
-        use CheckStatus::{Failed, Info, Ok, Skipped};
+        use CheckStatus::{Failed, Ok, Skipped};
         let error = || "why".to_owned();
         // The states are for a test Pod, for a workload, and for the operator's namespace.
         for (admission, expected) in [
             (Admission::Injected, [Ok; 3]),
-            (Admission::NotInjected, [Info, Failed, Skipped]),
+            (Admission::NotInjected, [Failed, Failed, Skipped]),
             (Admission::WebhookNotCalled, [Failed; 3]),
             (Admission::WebhookFailed(error()), [Failed; 3]),
             (Admission::Invalid(error()), [Failed, Failed, Skipped]),

@@ -49,7 +49,8 @@ pub(super) fn check(namespace: &str, workloads: &[Workload]) -> Vec<CheckFinding
                 unsent.join(", ")
             );
             let fix = format!(
-                "kubectl apply -f docs/examples/outbox-sender/sender.yaml --namespace {namespace}"
+                "kubectl get {} --namespace {namespace} --output yaml",
+                job.name.to_lowercase()
             );
             findings.push(CheckFinding::failed(CHECK_NAME, message, fix));
         }

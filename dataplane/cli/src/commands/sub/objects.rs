@@ -168,7 +168,7 @@ fn to_stopped_outbox(stream: &Stream) -> Option<StoppedOutbox> {
     Some(StoppedOutbox {
         stream: format!("{}/{}", stream.namespace()?, stream.name_any()),
         state: match condition.reason.as_str() {
-            reasons::OUTBOX_FAILING => OutboxState::Failing,
+            reasons::OUTBOX_FAILING | reasons::NEVER_SENT => OutboxState::Failing,
             reasons::LOST_TRANSACTIONS => OutboxState::LostTransactions,
             reasons::ROWS_WAITING => OutboxState::RowsWaiting,
             reasons::PAUSED => OutboxState::Paused,
