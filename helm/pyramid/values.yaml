@@ -129,8 +129,7 @@ operator:
   extraEnv: []
   # Use the host network. Enable this if the API server can reach nodes but not Pods, such as on EKS
   # with a Calico or Cilium overlay network. The namespace must admit such Pods, and the ports must
-  # be free on the nodes. No NetworkPolicy then protects the operator's metrics, so close
-  # operator.ports.ops to tenants in the nodes' firewall.
+  # be free on the nodes.
   hostNetwork: false
   # The ports that the operator listens on.
   ports:
@@ -199,7 +198,6 @@ clusterDomain: cluster.local
 monitoring:
   podMonitor:
     # Create PodMonitors for the operator, Writers and pushers. Requires the Prometheus operator.
-    # If Prometheus is not in the namespace "monitoring", also set networkPolicy.metricsFrom.
     enabled: false
     # The labels that your Prometheus selects PodMonitors by.
     labels: {}
@@ -233,10 +231,7 @@ networkPolicy:
   webhookFrom: []
   # The DNS ports. On OpenShift, policies apply to the target port, 5353.
   dnsPorts: [53, 5353]
-  # The NetworkPolicy peers that may read the metrics of Writers and the operator, which name the
-  # objects of all namespaces. Empty allows the release namespace and the namespace "monitoring". A
-  # list replaces both, for example
-  # `[{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: observability}}}]`.
+  # The NetworkPolicy peers that may reach the metrics and health endpoints. Empty allows all.
   metricsFrom: []
 
 # Settings for `helm test`.

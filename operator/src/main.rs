@@ -37,6 +37,9 @@ struct Args {
     /// Name of the operator's Pod.
     #[arg(long, env = "PYRAMID_POD_NAME", value_name = "NAME")]
     pod_name: String,
+    /// UID of the operator's Pod. A client outside the Pod must send it to read the metrics.
+    #[arg(long, env = "PYRAMID_POD_UID", default_value = "", value_name = "UID")]
+    pod_uid: String,
     /// Listen address of the admission webhook (HTTPS).
     #[arg(long, default_value = "[::]:10250", value_name = "ADDRESS")]
     webhook_listen: SocketAddr,
@@ -67,6 +70,7 @@ fn main() -> ExitCode {
         settings,
         pod_namespace: namespace,
         pod_name: pod,
+        pod_uid,
         webhook_listen,
         issuer_listen,
         ops_listen,
@@ -83,6 +87,7 @@ fn main() -> ExitCode {
         settings,
         namespace,
         pod,
+        pod_uid,
         webhook_listen,
         issuer_listen,
         ops_listen,

@@ -59,6 +59,8 @@ pub struct Config {
     pub namespace: String,
     /// The name of the operator's Pod.
     pub pod: String,
+    /// The UID of that Pod, or nothing outside Kubernetes.
+    pub pod_uid: String,
     /// The listen address of the webhook (HTTPS).
     pub webhook_listen: SocketAddr,
     /// The listen address of the issuer (gRPC over TLS).
@@ -67,6 +69,12 @@ pub struct Config {
     pub ops_listen: SocketAddr,
     /// A memory-backed directory for the operator's own key and certificate.
     pub identity: PathBuf,
+}
+
+impl Config {
+    fn metrics_access(&self) -> ops::MetricsAccess {
+        ops::MetricsAccess::with_pod_uid(self.pod_uid.clone())
+    }
 }
 
 /// A fatal error of the operator.
@@ -214,7 +222,7 @@ async fn serve_probes_during<T>(
         accept,
         Arc::new(StartupHealth),
         Registry::default(),
-        ops::MetricsAccess::Open,
+        config.metrics_access(),
         until,
     );
     tokio::select! {
@@ -332,7 +340,7 @@ async fn serve(
             listener,
             probes,
             registry,
-            ops::MetricsAccess::Open,
+            config.metrics_access(),
             stopped(),
         ),
     );

@@ -156,7 +156,7 @@ pub fn run_with(
             pod: config.pod_name,
             outboxes: config.outbox.into_iter().collect(),
             runs_to_completion: config.runs_to_completion,
-            metrics_access: MetricsAccess::PodUid(config.pod_uid),
+            metrics_access: MetricsAccess::with_pod_uid(config.pod_uid),
             readiness: config.readiness,
             pushes_max: config.pushes_max,
             memory_bytes: config.memory_bytes,

@@ -258,7 +258,7 @@ pub fn run_with(
             workload: String::new(),
             outboxes: config.outboxes,
             runs_to_completion: false,
-            metrics_access: MetricsAccess::Open,
+            metrics_access: MetricsAccess::default(),
             readiness,
             pushes_max,
             memory_bytes: config.memory_bytes,

@@ -63,29 +63,31 @@ const PATHS: &str = "/healthz  liveness probe\n\
 const UID_MISSING: &str = "request /metrics?pod_uid=UID with this Pod's metadata.uid; \
                            see docs/guides/monitor.md#who-may-read-the-metrics\n";
 
-/// The clients that may read the metrics.
-#[derive(Debug)]
-pub enum MetricsAccess {
-    /// Every client that reaches the port.
-    Open,
-    /// Clients on localhost, and those that send the Pod's UID as the parameter `pod_uid`.
-    ///
-    /// The UID is random, and a client that can read it from the API server can read the names in the
-    /// Pod's annotations too. A token for all Pods would not work, because a scraper would also send
-    /// that token to the Pods of each tenant.
-    PodUid(String),
+/// The clients that may read the metrics, which name streams and subscriptions. By default, every
+/// client that reaches the port may.
+#[derive(Debug, Default)]
+pub struct MetricsAccess {
+    /// Empty outside Kubernetes.
+    pod_uid: String,
 }
 
 impl MetricsAccess {
+    /// Admits clients on localhost, and those that send this UID as the parameter `pod_uid`. An empty
+    /// UID admits every client.
+    ///
+    /// A Pod's UID is random, and only a client with a role in the Pod's namespace can look it up. A
+    /// token for all Pods would not work, because a scraper would also send it to each tenant's Pods.
+    #[must_use]
+    pub fn with_pod_uid(pod_uid: String) -> Self {
+        Self { pod_uid }
+    }
+
     fn admits(&self, source: IpAddr, query: &str) -> bool {
-        let Self::PodUid(uid) = self else {
-            return true;
-        };
-        // A mesh's proxy forwards foreign requests from other loopback addresses.
+        // Istio's proxy forwards foreign requests from another loopback address.
         let source = source.to_canonical();
         let is_local = source == Ipv4Addr::LOCALHOST || source == Ipv6Addr::LOCALHOST;
-        let is_uid = |parameter: &str| parameter.strip_prefix("pod_uid=") == Some(uid);
-        is_local || (!uid.is_empty() && query.split('&').any(is_uid))
+        let is_uid = |parameter: &str| parameter.strip_prefix("pod_uid=") == Some(&self.pod_uid);
+        self.pod_uid.is_empty() || is_local || query.split('&').any(is_uid)
     }
 }
 
@@ -241,9 +243,10 @@ mod tests {
             ("u-1", "10.0.0.7", "pod_uid=u-12", false),
             ("u-1", "10.0.0.7", "pod_uid=u-", false),
             ("u-1", "127.0.0.6", "", false),
-            ("", "10.0.0.7", "pod_uid=", false),
+            ("u-1", "10.0.0.7", "pod_uid=", false),
+            ("", "10.0.0.7", "", true),
         ] {
-            let access = MetricsAccess::PodUid(uid.to_owned());
+            let access = MetricsAccess::with_pod_uid(uid.to_owned());
             let is_admitted = access.admits(source.parse().unwrap(), query);
             assert_eq!(is_admitted, expected, "{source} with {query:?}");
         }

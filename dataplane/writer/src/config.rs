@@ -104,7 +104,8 @@ pub struct ReplicaArgs {
     #[arg(long, env = "PYRAMID_TLS", value_name = "DIR")]
     pub tls: Option<PathBuf>,
 
-    /// Identifier that the Admin service reports. The operator sets it to the UID of the Pod.
+    /// Identifier that the Admin service reports. The operator sets it to the UID of the Pod, which a
+    /// remote client must then send to read the metrics.
     #[arg(long, env = "PYRAMID_INSTANCE_ID", value_name = "ID", hide = true)]
     pub instance_id: Option<String>,
 

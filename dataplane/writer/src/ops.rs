@@ -44,6 +44,7 @@ impl Ops {
     pub(crate) fn start(
         phase: watch::Receiver<MemberPhase>,
         accept: Option<Box<dyn Accept>>,
+        access: ops::MetricsAccess,
         tls: Option<Tls>,
         audit: AuditLog,
         shutdown: &CancellationToken,
@@ -68,7 +69,6 @@ impl Ops {
             let health = Arc::clone(&health_sampler);
             tasks.spawn(Arc::clone(&health_sampler).sample_forever());
             let stop = stop.clone();
-            let access = ops::MetricsAccess::Open;
             tasks.spawn(ops::serve(accept, health, registry, access, stop));
         }
         Self {

@@ -39,6 +39,7 @@ use pyramid_runtime::text::error_chain;
 use pyramid_runtime::{Clock, Entropy, SystemClock, SystemEntropy, Threads, open_files};
 use pyramid_storage::ObjectStore;
 use pyramid_storage::probe::{ProbeError, ProbeTrigger, ProbedStore, check_access};
+use pyramid_telemetry::ops::MetricsAccess;
 use pyramid_tls::Tls;
 use pyramid_wal as wal;
 use pyramid_wal::disk::{Disk, RealDisk};
@@ -180,7 +181,15 @@ async fn serve(
     let directory = DataDir::open(Arc::clone(&disk)).map_err(Error::DataDir)?;
     phase.send_replace(initial_phase(directory.contents()));
     let phases = phase.subscribe();
-    let ops = Ops::start(phases.clone(), ops, tls.clone(), audit.clone(), &shutdown);
+    let access = MetricsAccess::with_pod_uid(config.instance_id.clone());
+    let ops = Ops::start(
+        phases.clone(),
+        ops,
+        access,
+        tls.clone(),
+        audit.clone(),
+        &shutdown,
+    );
     let parts = MemberParts {
         memory: Memory::new(config.memory, config.quotas.clone()),
         wal: wal_config(&config, &*disk),

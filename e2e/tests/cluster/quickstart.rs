@@ -151,15 +151,12 @@ async fn check_raft_port_is_closed(cluster: &Cluster) -> anyhow::Result<()> {
             .await
     };
     let is_closed = async || {
-        // The kubelet's probes reach port 7403, but the API server does not.
-        let ready = "kubectl wait -n pyramid-system pod/default-writer-0 --for=condition=Ready";
-        cluster.shell(ready).await?;
-        let answers = [get(7401).await?.stderr, get(7403).await?.stderr];
-        Ok(answers.iter().all(|it| it.contains("connection refused")))
+        let is_serving = get(7403).await?.success;
+        Ok(is_serving && get(7401).await?.stderr.contains("connection refused"))
     };
     cluster
         .wait_for(
-            "the NetworkPolicy closes the ports of Raft and the metrics",
+            "the NetworkPolicy closes the Raft port",
             DEADLINE,
             is_closed,
         )

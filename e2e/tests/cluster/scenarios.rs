@@ -181,6 +181,7 @@ const SCENARIOS: &[Scenario] = scenarios! {
         http::curl_appends_and_a_handler_receives,
         kafka::annotated_pod_produces_with_a_kafka_client,
         cli::cli_needs_only_a_kubeconfig,
+        tenants::metrics_need_the_uid_of_their_pod,
         tenants::install_check_finds_a_quota_and_a_lone_job,
         erasure::only_an_eraser_erases_a_customer,
         database_secrets::own_secrets_rotate_and_jobs_lose_no_row,
@@ -209,8 +210,6 @@ const SCENARIOS: &[Scenario] = scenarios! {
         // This scenario shortens the waits of a rotation, which only its own clients can follow.
         certificates::renewal_and_rotation_fail_no_append,
         webhook::ca_bundle_is_restored,
-        // A concurrent scenario opens the metrics ports.
-        tenants::only_monitoring_reads_the_metrics,
         // This scenario measures the latency of Pod creation.
         webhook::request_flood_delays_no_other_pod,
         // This scenario measures the time without delivery.

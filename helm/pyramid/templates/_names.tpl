@@ -139,15 +139,6 @@ The NetworkPolicy rule for connections to the API server.
 {{- end }}
 
 {{/*
-The peers that may read the metrics, as JSON. The metrics name the objects of all tenants, and an
-empty list would admit every source.
-*/}}
-{{- define "pyramid.metricsFrom" -}}
-{{- $names := dict "key" "kubernetes.io/metadata.name" "operator" "In" "values" (list .Release.Namespace "monitoring" | uniq) }}
-{{- .Values.networkPolicy.metricsFrom | default (list (dict "namespaceSelector" (dict "matchExpressions" (list $names)))) | toJson }}
-{{- end }}
-
-{{/*
 The checksum of everything in the release from which the operator builds a Writer's Pods.
 */}}
 {{- define "pyramid.checksum" -}}
@@ -185,7 +176,7 @@ writerNetworkPolicy:
         matchLabels:
           {{- include "pyramid.operatorSelector" . | nindent 10 }}
   {{- end }}
-  metricsFrom: {{ include "pyramid.metricsFrom" . }}
+  metricsFrom: {{ .Values.networkPolicy.metricsFrom | toJson }}
 {{- end }}
 writesWebhookBundle: {{ empty .Values.injector.caBundle }}
 pusher:

@@ -74,6 +74,10 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            - name: PYRAMID_POD_UID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.uid
             - name: PYRAMID_LOG
               value: {{ .Values.operator.logLevel | quote }}
             - name: PYRAMID_LOG_FORMAT

@@ -27,11 +27,13 @@ spec:
       ports:
         - port: {{ int .Values.operator.ports.issuer }}
           protocol: TCP
-    # Metrics. The kubelet's probes need no rule, because a Pod's own node can always reach it.
-    - from: {{ include "pyramid.metricsFrom" . }}
-      ports:
+    - ports:
         - port: {{ int .Values.operator.ports.ops }}
           protocol: TCP
+      {{- with .Values.networkPolicy.metricsFrom }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
   egress:
     - to:
         - namespaceSelector: {}

@@ -26,12 +26,11 @@ spec:
       {{- if eq .name "pyramid-operator" }}
       # The operator's series carry the namespaces of the objects, not its own.
       honorLabels: true
-      {{- else if eq .name "pyramid-pusher" }}
-      # A pusher shows its metrics only to a client that knows the UID of its Pod.
+      {{- end }}
+      # Each program shows its metrics only to a client that knows the UID of its Pod.
       relabelings:
         - action: replace
           sourceLabels: [__meta_kubernetes_pod_uid]
           targetLabel: __param_pod_uid
-      {{- end }}
 {{- end }}
 {{- end }}

@@ -203,24 +203,6 @@ fn webhook_port_can_be_limited_to_the_api_server() {
 }
 
 #[test]
-fn metrics_are_closed_to_tenants_by_default() {
-    let names = json!({"key": "kubernetes.io/metadata.name", "operator": "In",
-        "values": ["pyramid-system", "monitoring"]});
-    let default = json!([{"namespaceSelector": {"matchExpressions": [names]}}]);
-    let own = json!([{"ipBlock": {"cidr": "10.0.0.0/24"}}]);
-    for (value, expected) in [(&json!([]), &default), (&own, &own)] {
-        let release = Release::with(&json!({"networkPolicy": {"metricsFrom": value}}));
-        let writers = release.settings().writer_network_policy.unwrap();
-        assert_eq!(&json!(writers.metrics_from), expected);
-        let policy = release.object("NetworkPolicy", "pyramid-operator");
-        let rules = list(&policy["spec"]["ingress"]).iter();
-        let rules = rules.filter(|rule| rule["ports"][0]["port"] == 8444);
-        let sources: Vec<_> = rules.map(|rule| &rule["from"]).collect();
-        assert_eq!(sources, [expected]);
-    }
-}
-
-#[test]
 fn api_server_ports_are_restricted_only_on_request() {
     for (values, port) in [
         (json!({}), json!({"protocol": "TCP"})),

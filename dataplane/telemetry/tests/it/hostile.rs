@@ -84,7 +84,7 @@ fn serve(registry: Registry) -> (PipeConnect, JoinSet<()>) {
         accept,
         health,
         registry,
-        ops::MetricsAccess::Open,
+        ops::MetricsAccess::default(),
         CancellationToken::new(),
     ));
     (connections, server)

@@ -60,7 +60,7 @@ impl Server {
             accept,
             Arc::new(health.clone()),
             registry,
-            ops::MetricsAccess::Open,
+            ops::MetricsAccess::default(),
             shutdown.clone(),
         ));
         Self {

@@ -1,5 +1,4 @@
-//! Scrapes the metrics of Pods through a forwarded port. The NetworkPolicies do not admit the API
-//! server's proxy.
+//! Scrapes the metrics of Pods through a forwarded port.
 
 use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;

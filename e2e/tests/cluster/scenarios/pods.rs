@@ -216,16 +216,9 @@ pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Re
         (shop.namespace, "app: orders-producer", 7411),
     ] {
         let name = format!("ipv6-{port}");
-        // The chart's policies do not admit the API server to the metrics.
         cluster
             .apply(&format!(
-                "apiVersion: networking.k8s.io/v1\n\
-                 kind: NetworkPolicy\n\
-                 metadata: {{name: {name}, namespace: {namespace}}}\n\
-                 spec:\n  podSelector: {{matchLabels: {{{label}}}}}\n  \
-                 ingress: [{{ports: [{{port: {port}}}]}}]\n\
-                 ---\n\
-                 apiVersion: v1\n\
+                "apiVersion: v1\n\
                  kind: Service\n\
                  metadata: {{name: {name}, namespace: {namespace}}}\n\
                  spec: {{ipFamilies: [IPv6], selector: {{{label}}}, ports: [{{port: {port}}}]}}\n"
@@ -240,7 +233,7 @@ pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Re
             .wait_for(&format!("{path} responds"), DEADLINE, responds)
             .await?;
         cluster
-            .kubectl(&["delete", "service,networkpolicy", &name, "-n", namespace])
+            .kubectl(&["delete", "service", &name, "--namespace", namespace])
             .await?;
     }
     shop.delete().await

@@ -1,7 +1,7 @@
 //! Tests what a tenant meets with the chart's default values: closed metrics, and the verdict of
 //! `install-check` on its namespace.
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use pyramid_e2e::cluster::Cluster;
 use pyramid_e2e::process::DEADLINE;
 use serde_json::json;
@@ -10,75 +10,61 @@ use super::cli::CliUser;
 use super::host_programs::HostPrograms;
 use super::shop::{Shop, TIMEOUT_FLAG};
 
-/// Prints the page at a host, a port and a path, or `blocked` if it cannot connect or is forbidden.
+/// Prints the status and the body of the page at a host, a port and a path.
 const SCRAPE_SCRIPT: &str = "
 import http.client, sys
 connection = http.client.HTTPConnection(sys.argv[1], int(sys.argv[2]), timeout=10)
-try:
-    connection.connect()
-except (ConnectionRefusedError, TimeoutError):
-    print('blocked')
-else:
-    connection.request('GET', sys.argv[3])
-    response = connection.getresponse()
-    print('blocked' if response.status == 403 else response.read().decode())
+connection.request('GET', sys.argv[3])
+response = connection.getresponse()
+print(response.status, response.read().decode())
 ";
 
-/// A Pod in `monitoring` reads the metrics of the Writer, the operators and a pusher, and another
-/// tenant's Pod cannot. Like the chart's `PodMonitor`, only the former knows the UID of each Pod.
-pub(crate) async fn only_monitoring_reads_the_metrics(cluster: &Cluster) -> anyhow::Result<()> {
+/// Another tenant's Pod gets the metrics of the Writer, an operator or a pusher only with the UID of
+/// their Pod, which the chart's `PodMonitor` sends. That holds for IPv4 and IPv6.
+pub(crate) async fn metrics_need_the_uid_of_their_pod(cluster: &Cluster) -> anyhow::Result<()> {
     let programs = HostPrograms::find(cluster).await?;
     let owner = Shop::new(cluster, "private-names").await?;
     let neighbour = Shop::new(cluster, "neighbour").await?;
-    let monitoring = Shop::new(cluster, "monitoring").await?;
     owner.apply_examples(&["stream", "producer"]).await?;
     let idle = json!({"command": [programs.python, "-c", "import signal; signal.pause()"]});
     let scraper = programs.deployment("scraper", &json!({}), idle);
-    for shop in [&neighbour, &monitoring] {
-        shop.apply(&scraper).await?;
-    }
-    for shop in [&neighbour, &monitoring] {
-        shop.kubectl(&["rollout", "status", "deployment/scraper", TIMEOUT_FLAG])
-            .await?;
-    }
+    neighbour.apply(&scraper).await?;
+    neighbour
+        .kubectl(&["rollout", "status", "deployment/scraper", TIMEOUT_FLAG])
+        .await?;
     owner.wait_producer().await?;
 
     let system = Shop::system(cluster);
     let writer = "statefulset.kubernetes.io/pod-name=default-writer-0";
+    let operator = "app.kubernetes.io/name=pyramid-operator";
     for (home, label, port, expected) in [
         (&system, writer, "7403", "private-names/orders"),
-        (
-            &system,
-            "app.kubernetes.io/name=pyramid-operator",
-            "8444",
-            "pyramid_operator_",
-        ),
+        (&system, operator, "8444", "pyramid_operator_"),
         (&owner, "app=orders-producer", "7411", "pyramid_pusher_"),
     ] {
         let pods = ["pods", "--selector", label];
-        let addresses = home.get(&pods, "{.items[*].status.podIPs[*].ip}").await?;
-        ensure!(!addresses.trim().is_empty(), "no Pod has the label {label}");
-        let uid = home.get(&pods, "{.items[0].metadata.uid}").await?;
-        let with_uid = format!("/metrics?pod_uid={uid}");
-        for address in addresses.split_whitespace() {
-            let exec = ["exec", "deployment/scraper", "--", &programs.python];
-            let scrape = |path| [&exec[..], &["-c", SCRAPE_SCRIPT, address, port, path]].concat();
-            // The network plugin needs a moment to learn of new Pods.
-            let is_private = async || {
-                let allowed = monitoring.kubectl(&scrape(&with_uid)).await?;
-                ensure!(allowed.contains(expected), "monitoring got {allowed:.200}");
-                let denied = neighbour.kubectl(&scrape("/metrics")).await?;
-                ensure!(denied.trim() == "blocked", "a tenant got {denied:.200}");
-                Ok(true)
+        let fields = "{.items[0].metadata.uid} {.items[0].status.podIPs[*].ip}";
+        let pod = home.get(&pods, fields).await?;
+        let (uid, addresses) = pod.split_once(' ').context("the Pod has no address")?;
+        for address in addresses.split(' ') {
+            let scrape = async |path: &str| {
+                let exec = ["exec", "deployment/scraper", "--", &programs.python];
+                let script = ["-c", SCRAPE_SCRIPT, address, port, path];
+                neighbour.kubectl(&[&exec[..], &script].concat()).await
             };
-            let what = format!("only monitoring reads port {port} of {address}");
-            cluster.wait_for(&what, DEADLINE, is_private).await?;
+            let with_uid = format!("/metrics?pod_uid={uid}");
+            let is_served = async || Ok(scrape(&with_uid).await?.contains(expected));
+            let what = format!("port {port} of {address} shows {expected}");
+            cluster.wait_for(&what, DEADLINE, is_served).await?;
+            let refusal = scrape("/metrics").await?;
+            ensure!(
+                refusal.starts_with("403 ") && !refusal.contains(uid),
+                "a tenant got {refusal:.200}"
+            );
         }
     }
-    for shop in [owner, neighbour, monitoring] {
-        shop.delete().await?;
-    }
-    Ok(())
+    owner.delete().await?;
+    neighbour.delete().await
 }
 
 /// `install-check` fails under a quota that refuses the pusher, and for a CronJob without a lasting
