@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kube::runtime::events::EventType;
-use kube::{Api, ResourceExt};
+use kube::{Api, Resource as _, ResourceExt};
 use pyramid_crds::Stream;
 use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
 use pyramid_crds::condition::{find, reasons, types};
@@ -218,8 +218,15 @@ async fn write(
         .as_ref()
         .filter(|it| is_transition && is_problem(it))
     {
-        cache
-            .publish_event(stream, EventType::Warning, problem.reason, &problem.message)
+        // Two failures share a reason, but each has a cause of its own.
+        let object = stream.object_ref(&());
+        (cache.context)
+            .publish_distinct_event(
+                &object,
+                EventType::Warning,
+                problem.reason,
+                &problem.message,
+            )
             .await;
     }
 }

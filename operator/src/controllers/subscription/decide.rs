@@ -881,7 +881,7 @@ status: {{clusterID: 00112233445566778899aabbccddeeff, members: [{{name: x, id: 
                 let decision = self.decide(subscription);
                 match &decision.step {
                     SubscriptionAction::FetchStreams(_) => {
-                        self.declared_streams = Some(stored.clone())
+                        self.declared_streams = Some(stored.clone());
                     }
                     SubscriptionAction::Put { put, .. } => {
                         stored.clone_from(&put.streams);

@@ -1,5 +1,5 @@
 //! Checks that a Pod with a pusher can start, by creating Pods in dry-run mode. That exercises the
-//! webhook, and the namespace's quotas, LimitRanges and policies.
+//! webhook, and the namespace's quotas, `LimitRange`s and policies.
 //!
 //! The Pods are those of the workloads that request a pusher, because their annotations can size it.
 //! A namespace without such a workload gets a test Pod. If a Pod is refused, the same Pod without a
@@ -154,10 +154,13 @@ impl InstallChecker {
         let error = match pods.create(&params, &pod).await {
             Ok(created) if has_pusher(&created) => return Admission::Injected,
             Ok(_) => return Admission::NotInjected,
-            Err(kube::Error::Api(status)) => match Admission::from_error(status.message) {
-                Admission::Unknown(error) => error,
-                known => return known,
-            },
+            Err(kube::Error::Api(status)) => {
+                let admission = Admission::from_error(status.message);
+                let Admission::Unknown(error) = admission else {
+                    return admission;
+                };
+                error
+            }
             Err(error) => return Admission::Unknown(api_error_text(&self.cluster, &error)),
         };
         let annotations = pod.metadata.annotations.get_or_insert_default();
