@@ -109,7 +109,7 @@ pub(super) async fn unavailable_reason(
         ),
         Some(StreamReadiness::Ready) => format!(
             "stream {namespace}/{local_name} does not allow any service account from namespace {}; \
-             choose another namespace with --namespace",
+             ask its owner for a grant, or choose another namespace with --namespace",
             cluster.namespace
         ),
     })

@@ -324,7 +324,10 @@ impl<'a> Services<'a> {
     /// the clean report from before the outage, and must name the view that has the Job's row.
     async fn find_the_row_of_the_job(&self) -> anyhow::Result<()> {
         let view = "pyramid_outbox_unarchived";
-        for words in ["No Pod has reported to the Writer's current leader", view] {
+        for words in [
+            "No pusher has reported to the Writer's current leader",
+            view,
+        ] {
             self.shop
                 .wait_condition(STREAM, "OutboxSending", "Unknown/NoPushers", words)
                 .await?;

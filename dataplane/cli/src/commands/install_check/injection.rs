@@ -11,7 +11,7 @@ use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::api::{ApiResource, DynamicObject, PostParams};
-use pyramid_crds::annotation::{APPEND, PUSHER_CPU_LIMIT};
+use pyramid_crds::annotation::{APPEND, PUSHER_CPU_LIMIT, PUSHER_CPU_REQUEST};
 use pyramid_crds::dry_run;
 use serde_json::{Value, json};
 
@@ -240,7 +240,11 @@ fn finding(
         Admission::PusherRefused(error) => {
             let (remedy, fix) = if error.contains("must specify limits.cpu") {
                 (
-                    format!("set the annotation {PUSHER_CPU_LIMIT}, or a limit for all pushers"),
+                    // A limit without a request would also become the request.
+                    format!(
+                        "set the annotations {PUSHER_CPU_LIMIT}: 500m and {PUSHER_CPU_REQUEST}: 20m \
+                         in the Pod template, or a limit for all pushers"
+                    ),
                     upgrade_command(system, "pusher.resources.limits.cpu=500m"),
                 )
             } else {
