@@ -11,7 +11,6 @@ mod reconcile_loop;
 mod resolve;
 mod root;
 mod stats;
-mod status;
 mod stream;
 mod subscription;
 pub(crate) mod writer;
@@ -25,7 +24,6 @@ use tokio_util::sync::CancellationToken;
 
 use self::cache::ReflectorStores;
 use self::cache::writers::StreamBindings;
-pub(crate) use self::stats::outboxes::expect_outbox_report;
 use crate::context::Context;
 use crate::metrics::objects;
 

@@ -23,6 +23,7 @@ mod metrics;
 pub mod pki;
 mod request_body;
 mod run;
+mod status;
 mod webhook;
 mod writer_client;
 

@@ -37,10 +37,10 @@ use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::writers::WriterName;
 use crate::controllers::reconcile_loop::{self, Error};
 use crate::controllers::resolve::resolve;
-use crate::controllers::status::DesiredCondition;
 use crate::kubernetes::FIELD_MANAGER;
 use crate::metrics::Controller;
 use crate::settings::Settings;
+use crate::status::DesiredCondition;
 
 pub(crate) use render::route;
 

@@ -34,7 +34,7 @@ use crate::controllers::cache::declarations::{Declaration, ObjectKey, ObjectKind
 use crate::controllers::cache::retries::{FailureClass, backoff};
 use crate::controllers::cache::writers::{self, WriterName, WriterTarget};
 use crate::controllers::reconcile_loop::Error;
-use crate::controllers::status;
+use crate::status;
 use crate::writer_client::AdminError;
 
 /// The number of Writers that are cleaned up concurrently.

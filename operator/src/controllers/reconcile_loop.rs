@@ -24,9 +24,9 @@ use crate::controllers::cache::declarations::{DeclarationState, ObjectKey};
 use crate::controllers::cache::queue::{Requeue, WorkQueue};
 use crate::controllers::cache::retries::{FailureClass, retry_key};
 use crate::controllers::cache::writers::WriterTarget;
-use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
 use crate::kubernetes::FIELD_MANAGER;
 use crate::metrics::Controller;
+use crate::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
 use crate::writer_client::AdminError;
 
 /// The reasons that set the `Stalled` condition, because only a user can resolve them.

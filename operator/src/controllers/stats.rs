@@ -5,7 +5,7 @@
 //! large number of Streams.
 
 pub(super) mod delivery;
-pub(super) mod outboxes;
+mod outboxes;
 mod subscriptions;
 mod warnings;
 
@@ -32,8 +32,8 @@ use crate::controllers::cache::declarations::{ObjectKey, scan_pause};
 use crate::controllers::cache::queue::{Requeue, WorkQueue};
 use crate::controllers::cache::stream_stats::StreamStats;
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
-use crate::controllers::status::{self, CurrentStatus, StatusUpdate, log_time};
 use crate::kubernetes::STATS_MANAGER;
+use crate::status::{self, CurrentStatus, StatusUpdate, log_time};
 
 /// Runs until `shutdown`, or until the sender of the reports is dropped.
 pub(crate) async fn run(

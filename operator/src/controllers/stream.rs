@@ -31,9 +31,9 @@ use crate::controllers::cache::retries::{retry_key, with_jitter};
 use crate::controllers::cache::stream_stats::StreamStats;
 use crate::controllers::cache::writers::{WriterAvailability, WriterName, WriterTarget};
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
-use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::kubernetes::{BIND_MANAGER, FIELD_MANAGER};
 use crate::metrics::Controller;
+use crate::status::{self, CurrentStatus, StatusUpdate};
 use crate::writer_client::AdminError;
 
 /// The number of Streams that are reconciled concurrently.

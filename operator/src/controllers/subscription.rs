@@ -27,9 +27,9 @@ use crate::controllers::cache::writers::WriterTarget;
 use crate::controllers::reconcile_loop::{self, DeclarationLookup, Error};
 use crate::controllers::resolve::{StreamResolution, resolve};
 use crate::controllers::stats::delivery::{DELIVERY_TYPES, DeliverySummary};
-use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::kubernetes::{FIELD_MANAGER, STATS_MANAGER};
 use crate::metrics::Controller;
+use crate::status::{self, CurrentStatus, StatusUpdate};
 use crate::writer_client::AdminError;
 
 /// The number of Subscriptions that are reconciled concurrently.

@@ -17,7 +17,7 @@ use pyramid_crds::writer::{AllowedFrom, Writer};
 use pyramid_crds::{Stream, annotation};
 use tokio::sync::Notify;
 
-use crate::controllers::status::DesiredCondition;
+use crate::status::DesiredCondition;
 use crate::writer_client::{AdminError, ReplicaClient, WriterPool};
 
 /// The length of a cluster id in bytes.

@@ -13,7 +13,7 @@ use pyramid_crds::stream::ANY_ACCOUNT;
 use pyramid_protocol::limits::SUBSCRIPTION_STREAMS_MAX;
 
 use super::StreamResolution;
-use crate::controllers::status::DesiredCondition;
+use crate::status::DesiredCondition;
 
 /// Returns the condition `ResolvedRefs`.
 pub(crate) fn resolved_refs(

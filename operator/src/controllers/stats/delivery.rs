@@ -13,8 +13,8 @@ use pyramid_runtime::text::truncate;
 use pyramid_telemetry::commands;
 use serde_json::{Value, json};
 
-use crate::controllers::status::DesiredCondition;
 use crate::kubernetes::DNS_SUBDOMAIN_LEN_MAX;
+use crate::status::DesiredCondition;
 use crate::writer_client::REMOTE_TEXT_BYTES_MAX;
 
 /// The condition types that the statistics controller owns.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kube::runtime::events::EventType;
-use kube::{Api, Resource as _, ResourceExt};
+use kube::{Resource as _, ResourceExt};
 use pyramid_crds::Stream;
 use pyramid_crds::condition::ConditionStatus::{False, True, Unknown};
-use pyramid_crds::condition::{find, reasons, types};
+use pyramid_crds::condition::{reasons, types};
 use pyramid_protocol::pb::v1::OutboxState;
 use pyramid_telemetry::commands;
 use serde_json::json;
@@ -21,8 +21,9 @@ use crate::controllers::cache::Cache;
 use crate::controllers::cache::declarations::{ObjectKey, scan_pause};
 use crate::controllers::cache::stream_stats::OutboxSummary;
 use crate::controllers::cache::writers::{WriterName, WriterTarget};
-use crate::controllers::status::{self, CurrentStatus, DesiredCondition, StatusUpdate};
 use crate::kubernetes::OUTBOX_MANAGER;
+use crate::status::outbox::{current_status, shown_reason};
+use crate::status::{self, DesiredCondition, StatusUpdate};
 
 /// The number of Streams per round of which only the texts are updated. More would delay the news of
 /// the next round.
@@ -80,55 +81,6 @@ fn update(shown: Option<&str>, mut view: Option<OutboxView>) -> Update {
         }
     }
     Update::Write(view)
-}
-
-/// Shows that a Pod has started with an outbox for a Stream, unless the Stream already shows one. The
-/// condition stays until an outbox of the Stream works.
-pub(crate) async fn expect_outbox_report(
-    client: &kube::Client,
-    namespace: &str,
-    name: &str,
-    pod: &str,
-) -> Result<(), kube::Error> {
-    let streams = Api::<Stream>::namespaced(client.clone(), namespace);
-    let stream = streams.get_opt(name).await?;
-    let Some(stream) = stream.filter(|it| shown_reason(it).is_none()) else {
-        return Ok(());
-    };
-    let text = format!(
-        "Pod {pod} has started with an outbox, but no pusher has reported to the Writer, so rows may \
-         be waiting. If that Pod has ended, start a Pod whose outbox lists this stream"
-    );
-    let reason = reasons::NEVER_REPORTED;
-    let update = StatusUpdate {
-        manager: OUTBOX_MANAGER,
-        fields: vec![("outbox", json!("no sender"))],
-        types: &[types::OUTBOX_SENDING],
-        desired: &[DesiredCondition::new(
-            types::OUTBOX_SENDING,
-            Unknown,
-            reason,
-            text,
-        )],
-    };
-    status::write(client, &current_status(&stream), &update)
-        .await
-        .map(drop)
-}
-
-fn current_status(stream: &Stream) -> CurrentStatus<'_, Stream> {
-    let conditions = stream.status.as_ref().map(|it| &*it.conditions);
-    CurrentStatus {
-        object: stream,
-        status: json!(stream.status),
-        conditions: conditions.unwrap_or_default(),
-    }
-}
-
-/// Returns the reason of `OutboxSending`.
-fn shown_reason(stream: &Stream) -> Option<&str> {
-    let conditions = &stream.status.as_ref()?.conditions;
-    find(conditions, types::OUTBOX_SENDING).map(|it| it.reason.as_str())
 }
 
 fn view(

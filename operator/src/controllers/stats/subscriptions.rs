@@ -20,8 +20,8 @@ use super::{WriteThrottle, log_failure, new_throttle};
 use crate::controllers::cache::Cache;
 use crate::controllers::cache::writers::WriterName;
 use crate::controllers::resolve::{StreamResolution, resolve, resolved_refs};
-use crate::controllers::status::{self, CurrentStatus, StatusUpdate};
 use crate::kubernetes::STATS_MANAGER;
+use crate::status::{self, CurrentStatus, StatusUpdate};
 use crate::writer_client::{AdminError, ReplicaClient};
 
 /// An older report counts as no response. A Writer can wait for minutes behind slow ones.

@@ -21,7 +21,7 @@ use crate::controllers::cache::writers::{
 use crate::controllers::reconcile_loop::{
     DeclarationLookup, failure_condition, summarize_conditions,
 };
-use crate::controllers::status::DesiredCondition;
+use crate::status::DesiredCondition;
 
 /// The inputs of [`decide`].
 pub(super) struct StreamObservation<'a> {

@@ -17,8 +17,8 @@ use crate::controllers::reconcile_loop::{
     DeclarationLookup, OUTAGE_REASONS, failure_condition, summarize_conditions, true_in_generation,
 };
 use crate::controllers::resolve::{StreamResolution, resolved_refs, size_error};
-use crate::controllers::status::DesiredCondition;
 use crate::controllers::stream::declaration::identity;
+use crate::status::DesiredCondition;
 
 /// The inputs of [`decide`].
 pub(super) struct SubscriptionObservation<'a> {

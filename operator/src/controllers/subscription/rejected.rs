@@ -11,7 +11,7 @@ use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{StreamName, key};
 
 use crate::controllers::resolve::{StreamResolution, parking_target};
-use crate::controllers::status::DesiredCondition;
+use crate::status::DesiredCondition;
 
 /// Returns the skips of the declared `streams`, which have the form `namespace/name`.
 pub(super) fn skips(

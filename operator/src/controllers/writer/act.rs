@@ -31,9 +31,9 @@ use super::plan::{Eviction, WriterAction, plan};
 use super::state::{ClusterId, ObservedState, REFUSED_PREFIX, Scale};
 use super::status::{StatusEvent, StatusInputs, UNKNOWN_ID, new_outage_token, status_events};
 use crate::context::Context;
-use crate::controllers::status;
 use crate::kubernetes::FIELD_MANAGER;
 use crate::pki;
+use crate::status;
 use crate::writer_client::{AdminError, ReplicaClient};
 
 /// Executes steps for one Writer.

@@ -24,8 +24,8 @@ use super::observe::{InputKind, LiveObjects, Zones};
 use super::plan::{StallReason, WaitReason, WriterAction};
 use super::state::{DataStatus, ObservedState, PodFailure, SizeState, Slot};
 use crate::controllers::pause;
-use crate::controllers::status::log_time;
 use crate::settings::Settings;
+use crate::status::log_time;
 
 /// The id of a member that was adopted with its volume, until a leader reports the real one.
 pub(crate) const UNKNOWN_ID: &str = "0";

@@ -10,8 +10,8 @@ use pyramid_crds::annotation;
 use tokio::time::timeout;
 
 use super::API_TIMEOUT;
-use crate::controllers::expect_outbox_report;
 use crate::kubernetes::{error_message, is_object_name};
+use crate::status::outbox::expect_outbox_report;
 
 /// The number of Streams that are updated concurrently.
 const CONCURRENCY: usize = 4;

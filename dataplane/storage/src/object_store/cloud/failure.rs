@@ -5,7 +5,6 @@ use std::{path::Path, time::Duration};
 
 use http::{header, response::Parts};
 
-use super::metadata::MetadataState;
 use crate::{
     object_store::{
         api::Error,
@@ -13,6 +12,15 @@ use crate::{
     },
     transport::{FailureCause, sanitize, sources},
 };
+
+/// What is known about the metadata service after a request has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::object_store) enum MetadataState {
+    /// The service may still become ready.
+    Unready,
+    /// The service has denied the request, or has failed for too long.
+    Failed,
+}
 
 /// The longest `Retry-After` delay that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);

@@ -10,7 +10,7 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::failure::Failure;
+use super::failure::{Failure, MetadataState};
 
 /// How long a service may fail before it counts as missing. Azure asks its clients to retry a 410
 /// for this long.
@@ -34,15 +34,6 @@ fn may_be_unready(failure: &Failure) -> bool {
         | Failure::InvalidResponse(_)
         | Failure::UnsortedListing => false,
     }
-}
-
-/// What is known about the metadata service after a request has failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::object_store) enum MetadataState {
-    /// The service may still become ready.
-    Unready,
-    /// The service has denied the request, or has failed for longer than [`OUTAGE_MAX`].
-    Failed,
 }
 
 /// The start of the metadata service's current outage.

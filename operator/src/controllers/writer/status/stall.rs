@@ -6,11 +6,11 @@ use pyramid_protocol::limits::FOUND_CLUSTERS_MAX;
 use pyramid_protocol::pb::v1 as pb;
 
 use super::{StatusInputs, truncate_detail};
-use crate::controllers::status::log_time;
 use crate::controllers::writer::children::{ParentWriter, mounted_kek_secret};
 use crate::controllers::writer::keys::defect;
 use crate::controllers::writer::plan::StallReason;
 use crate::controllers::writer::state::{Approval, ClusterId, PodFailure, PrefixApproval, Slot};
+use crate::status::log_time;
 
 impl StatusInputs<'_> {
     /// Returns the condition reason and a message with the required action. `token` is that of

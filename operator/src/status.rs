@@ -1,6 +1,8 @@
 //! Status updates by server-side apply. Each update contains all fields of one field manager and is
 //! sent only if it changes something.
 
+pub(crate) mod outbox;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Resource, ResourceExt};
