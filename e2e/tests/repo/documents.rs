@@ -229,8 +229,7 @@ fn page_asks_for_the_complete_cli_before_a_command() {
         // The title and the first paragraph may name a command.
         let body = page.text().splitn(3, "\n\n").nth(2)?;
         let (first, _) = commands(body).next()?;
-        let introduction = page.text().strip_suffix(&body[first..])?;
-        let is_announced = introduction.contains(COMPLETE_CLI);
+        let is_announced = body[..first].contains(COMPLETE_CLI);
         let advice = "link to docs/guides/install.md#get-the-cli before the first command";
         (!is_announced).then(|| format!("{}: {advice}", page.path))
     });

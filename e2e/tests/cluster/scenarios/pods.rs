@@ -197,7 +197,7 @@ pub(crate) async fn readiness_follows_the_annotation(cluster: &Cluster) -> anyho
     shop.delete().await
 }
 
-/// The API server can probe every program through an IPv6-only Service, even if IPv4 is the
+/// The API server can scrape every program through an IPv6-only Service, even if IPv4 is the
 /// primary family.
 pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Result<()> {
     let shop = Shop::new(cluster, "ipv6-clients").await?;
@@ -224,10 +224,15 @@ pub(crate) async fn programs_serve_ipv6_clients(cluster: &Cluster) -> anyhow::Re
                  spec: {{ipFamilies: [IPv6], selector: {{{label}}}, ports: [{{port: {port}}}]}}\n"
             ))
             .await?;
-        let path = format!("/api/v1/namespaces/{namespace}/services/{name}:{port}/proxy/healthz");
+        let path = format!("/api/v1/namespaces/{namespace}/services/{name}:{port}/proxy/metrics");
+        let selector = format!("--selector={}", label.replace(": ", "="));
         let responds = async || {
-            let page = cluster.kubectl(&["get", "--raw", &path]).await?;
-            Ok(page.trim() == "ok")
+            // The Service may choose any of its Pods.
+            let uids = "--output=jsonpath={range .items[*]}pod_uid={.metadata.uid}&{end}";
+            let pods = ["get", "pods", "--namespace", namespace, &selector, uids];
+            let url = format!("{path}?{}", cluster.kubectl(&pods).await?.trim());
+            let page = cluster.kubectl(&["get", "--raw", &url]).await?;
+            Ok(page.contains("# TYPE "))
         };
         cluster
             .wait_for(&format!("{path} responds"), DEADLINE, responds)

@@ -1,4 +1,4 @@
-//! Tests what a tenant meets with the chart's default values: closed metrics, and the verdict of
+//! Tests what a tenant meets with the chart's default values: private metrics, and the verdict of
 //! `install-check` on its namespace.
 
 use anyhow::{Context, ensure};
