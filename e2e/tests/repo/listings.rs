@@ -1,4 +1,4 @@
-//! The tests, condition reasons and events that documents list must match the code.
+//! The tests and events that documents list must match the code.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use crate::{RepoFile, assert_no_problems, checkout};
 
 /// The document that lists attacks and the tests that attempt them.
 const SECURITY_DOC: &str = "docs/internals/security.md";
-/// The document that explains condition reasons and events.
+/// The document that explains events.
 const CONDITIONS_DOC: &str = "docs/reference/conditions.md";
 /// The file that defines the condition reasons.
 const CONDITION_SOURCE: &str = "crds/src/condition.rs";
@@ -103,22 +103,6 @@ fn reasons(files: &[RepoFile]) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Returns undocumented reasons, and documented ones that do not exist.
-fn reason_mismatches(files: &[RepoFile]) -> Vec<String> {
-    let reasons = reasons(files);
-    let explained = first_column(file_text(files, CONDITIONS_DOC), "## Conditions");
-    let missing = reasons
-        .difference(&explained)
-        .map(|name| format!("{name} is not explained"));
-    let stale = explained
-        .difference(&reasons)
-        .map(|name| format!("{name} is not a reason"));
-    missing
-        .chain(stale)
-        .map(|problem| format!("{CONDITIONS_DOC}: {problem}"))
-        .collect()
-}
-
 /// Returns undocumented events, and documented ones that the operator never emits.
 fn event_mismatches(files: &[RepoFile]) -> Vec<String> {
     let sources = || {
@@ -157,14 +141,6 @@ fn quoted_tests_exist() {
     let (count, problems) = unknown_tests(&checkout());
     assert_no_problems(&problems);
     assert!(count > 100, "{count} tests are quoted");
-}
-
-#[test]
-fn every_condition_reason_is_documented() {
-    let files = checkout();
-    assert_no_problems(&reason_mismatches(&files));
-    let count = reasons(&files).len();
-    assert!(count > 50, "{count} reasons were found");
 }
 
 #[test]

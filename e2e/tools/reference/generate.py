@@ -12,6 +12,7 @@ from pathlib import Path
 
 import chart
 import commands
+import conditions
 import crds
 import openapi
 import protos
@@ -19,8 +20,13 @@ from markup import ROOT
 
 
 def with_relative_links(text, page):
-    """The generators link to files by their paths from the root of the checkout."""
-    return re.sub(r"(?<=\]\()[\w./-]+(?=[#)])", lambda path: os.path.relpath(ROOT / path[0], page.parent), text)
+    """The generators link to files by their paths from the root of the checkout. Other links are already relative."""
+
+    def relative(path):
+        is_from_root = not path[0].startswith(".") and "/" in path[0]
+        return os.path.relpath(ROOT / path[0], page.parent) if is_from_root else path[0]
+
+    return re.sub(r"(?<=\]\()[\w./-]+(?=[#)])", relative, text)
 
 
 def main():
@@ -34,6 +40,7 @@ def main():
     pages = {
         "docs/reference/chart.md": chart.page(),
         "docs/reference/cli.md": commands.page(args.programs),
+        conditions.PAGE: conditions.page(),
         "docs/reference/crds.md": crds.page(),
         "docs/reference/grpc.md": protos.page(args.buf),
         "docs/reference/http.md": openapi.page(),

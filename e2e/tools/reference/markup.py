@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[3]
 # otherwise turn them into dashes and links.
 TOKEN = re.compile(
     r"""(?P<markdown>`[^`]*`|\[[^\]]+\]\([^)\s]+\))
-      | (?P<literal>"[^"\s]+"|(?<![\w-])--[a-z][a-z0-9-]*|\b[a-z][a-z0-9]*://[^\s,;)]*[^\s,;).])
+      | (?P<literal>\{\w+:\ "[^"\s]+"\}|"[^"\s]+"|(?<![\w-])--[a-z][a-z0-9-]*|\b[a-z][a-z0-9]*://[^\s,;)]*[^\s,;).])
       | (?P<page>\bdocs/[\w/-]+\.md\b(\#[\w-]+)?)
       | (?P<special>[<*\\]|\b_)""",
     re.VERBOSE,
