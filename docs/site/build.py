@@ -31,6 +31,9 @@ LINK = re.compile(
 # A file under docs/, such as in an error message, and any other Markdown file that a source names.
 DOCS_PATH = re.compile(r"(?<![\w.-])docs/[\w./-]+\.(?:md|png|svg|yaml)\b(?:#[\w-]+)?")
 OTHER_PAGE = re.compile(r"(?<![\w./*$}-])(?!docs/)\w[\w/-]*\.md\b(?:#[\w-]+)?")
+# A Rust constant that holds the path of a page, and a message that adds an anchor to such a constant.
+PAGE_CONSTANT = re.compile(r'const (\w+): &str = "(docs/[\w/-]+\.md)";')
+CONSTANT_WITH_ANCHOR = re.compile(r"\{(\w*GUIDE)\}(#[\w-]+)")
 # The file names in these are invented, or do not start at the root of the repository.
 UNCHECKED = (HERE / "book.toml", HERE / "build.py", ROOT / "e2e/tests/repo/unchanged.rs")
 
@@ -93,12 +96,22 @@ def build_site(pages, out, source_url):
     return result.returncode == 0 and not result.stderr
 
 
+def resolve_constant(name: str, user: Path, constants: list[tuple[Path, str, str]]) -> str:
+    """Returns the value of the constant with this name that is defined closest to the file that uses it."""
+    candidates = [(len(os.path.commonpath([file, user])), page) for file, defined, page in constants if defined == name]
+    return max(candidates)[1]
+
+
 def write_mentions(files, out):
     """Writes the pages that each file names as a list of links, which lychee can check."""
     runbooks = re.search(r"(?m)^ +runbooks: (.+)", (ROOT / "helm/pyramid/values.yaml").read_text("utf-8"))[1]
+    sources = {file: file.read_text("utf-8") for file in files if file.suffix == ".rs"}
+    constants = [(file, *found) for file, text in sources.items() for found in PAGE_CONSTANT.findall(text)]
     for file in files:
         text = file.read_text("utf-8", errors="replace").replace("{{ $runbooks }}", runbooks)
         names = DOCS_PATH.findall(text)
+        if file in sources:
+            names += [resolve_constant(name, file, constants) + anchor for name, anchor in CONSTANT_WITH_ANCHOR.findall(text)]
         if file.suffix != ".md":
             names += OTHER_PAGE.findall(text)
         if names and file not in UNCHECKED:
