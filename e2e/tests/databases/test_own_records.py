@@ -10,7 +10,7 @@ from fixtures import PostgreSQL, TestCase, code_blocks
 from harness import DEADLINE_SECONDS
 
 HANDLERS = Path(__file__).with_name("keyed_handlers.py")
-COMMAND, IMPORT_COMMAND = code_blocks("docs/guides/test-a-handler.md", "Test keys and deletion events")
+COMMAND, IMPORT_COMMAND = (it for it in code_blocks("docs/guides/test-an-application.md", "Test a handler") if "--key" in it)
 ACCEPTED, EFFECT = "Deletion events are accepted", "A deletion has no effect out of order, on other keys, or when refused"
 COUNT_WRITES = """CREATE TABLE writes (id integer);
     CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO writes VALUES (NEW.id); RETURN NULL; END';

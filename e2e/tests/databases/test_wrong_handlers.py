@@ -1,4 +1,4 @@
-"""Runs the command of `docs/guides/test-a-handler.md` against two processes of a handler on PostgreSQL."""
+"""Runs the command of `docs/guides/test-an-application.md` against two processes of a handler on PostgreSQL."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from subprocess import PIPE
 from fixtures import PostgreSQL, TestCase
 from harness import DEADLINE_SECONDS, RECIPES, ROOT
 
-GUIDE = (ROOT / "docs/guides/test-a-handler.md").read_text()
+GUIDE = (ROOT / "docs/guides/test-an-application.md").read_text()
 COMMAND = re.search("(?s)```sh\n(pyramid test-app .*?)\n```", GUIDE)[1] + f" --output=json --timeout={DEADLINE_SECONDS}s"
 HANDLERS = Path(__file__).with_name("wrong_handlers.py")
 

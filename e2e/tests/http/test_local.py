@@ -1,12 +1,13 @@
-"""Follows `docs/start/local.md` with the programs of `make demo`. Each server has a terminal of its own."""
+"""Follows `docs/guides/develop-locally.md` with the programs of `make demo`. Each server has a terminal of its own."""
 
 import os
 import re
 from subprocess import PIPE
 
-from harness import ROOT, TestCase
+from harness import ROOT, TestCase, page_section
 
-PAGE = (ROOT / "docs/start/local.md").read_text()
+SECTIONS = ["Build and start", "Append and read", "Push to an application", "Try permissions", "Kill a leader"]
+PAGE = "".join(page_section("docs/guides/develop-locally.md", it) for it in SECTIONS)
 COMMANDS = "".join(re.findall(r"(?s)```sh\n(.*?)```", PAGE)).splitlines()
 ORDERS = "docs/examples/orders/orders.jsonl"
 # The page shows that this read is refused until it is granted.
