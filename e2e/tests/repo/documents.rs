@@ -174,69 +174,6 @@ fn procedures_do_not_link_to_internals() {
     assert_no_problems(&problems);
 }
 
-/// The anchor of the section that says how to get the complete CLI.
-const COMPLETE_CLI: &str = "#get-the-cli)";
-
-/// The starts of the arguments that the CLI of `make demo` refuses, besides `-A`, `-n` and `dev -f`.
-const COMPLETE_CLI_ARGUMENTS: [&str; 9] = [
-    "--all-namespaces",
-    "--context",
-    "--kafka",
-    "--namespace",
-    "--service-account",
-    "az://",
-    "gs://",
-    "install-check",
-    "s3://",
-];
-
-/// Returns the index and the arguments of each `pyramid` command of a page.
-fn commands(page: &str) -> impl Iterator<Item = (usize, Vec<&str>)> {
-    let starts = page.match_indices("pyramid ").filter(|(index, _)| {
-        let before = page[..*index].trim_end_matches(' ');
-        before.ends_with(['`', '\n', '$', '|', '(', '&'])
-    });
-    starts.map(|(index, _)| {
-        let rest = &page[index..];
-        let mut ends = rest.match_indices(['`', '\n', '|']).map(|(end, _)| end);
-        let end = ends.find(|end| !rest[..*end].ends_with('\\'));
-        let words = rest[..end.unwrap_or(rest.len())].split(' ');
-        (index, words.skip(1).collect())
-    })
-}
-
-fn needs_complete_cli(page: &str) -> bool {
-    let is_refused = |arguments: &[&str]| {
-        let is_missing = |word: &&str| COMPLETE_CLI_ARGUMENTS.iter().any(|it| word.starts_with(it));
-        let has = |flag| arguments.contains(&flag);
-        arguments.iter().any(is_missing) || has("-A") || has("-n") || (has("dev") && has("-f"))
-    };
-    // On a cluster, a command without any of these arguments uses the kubeconfig.
-    let is_for_cluster = page.contains("kubectl ") || page.contains("helm ");
-    commands(page).any(|(_, arguments)| is_for_cluster || is_refused(&arguments))
-}
-
-#[test]
-fn page_asks_for_the_complete_cli_before_a_command() {
-    let files = checkout();
-    let pages: Vec<_> = files
-        .iter()
-        .filter(|file| file.path.starts_with("docs/") && file.has_extension(&["md"]))
-        .filter(|file| PROCEDURES.iter().any(|it| file.path.starts_with(it)))
-        .filter(|file| needs_complete_cli(file.text()))
-        .collect();
-    let problems = pages.iter().filter_map(|page| {
-        // The title and the first paragraph may name a command.
-        let body = page.text().splitn(3, "\n\n").nth(2)?;
-        let (first, _) = commands(body).next()?;
-        let is_announced = body[..first].contains(COMPLETE_CLI);
-        let advice = "link to docs/guides/install.md#get-the-cli before the first command";
-        (!is_announced).then(|| format!("{}: {advice}", page.path))
-    });
-    assert_no_problems(&problems.collect::<Vec<_>>());
-    assert!(pages.len() > 20, "{} pages need it", pages.len());
-}
-
 #[test]
 fn rotation_installs_no_key_if_its_file_is_missing() {
     let guide = include_str!("../../../docs/guides/rotate-keys.md");

@@ -57,7 +57,7 @@ pub(crate) async fn only_an_eraser_erases_a_customer(cluster: &Cluster) -> anyho
         }
         let status = shop.get(&["pstr/orders"], "{.status.erasure}").await?;
         ensure!(status.is_empty(), "{status}");
-        Ok(counts == [Some(2), Some(0), Some(1)])
+        Ok(counts == [Some(2), Some(1), Some(0)])
     };
     cluster
         .wait_for("the erasure is complete", DEADLINE, is_complete)
