@@ -6,7 +6,7 @@ from tempfile import TemporaryDirectory
 
 from systems import free_port
 
-from .checks import expect
+from .checks import expect, until
 from .dev import QUICK_ARCHIVE, Dev
 from .handlers import BatchWebhook, GrpcHandler, Handler, HttpHandler, Relay, SqlHandler, Webhook
 from .harness import Trial, case
@@ -38,6 +38,7 @@ def hold_backlog(trial: Trial, handler: Handler, *flags: str, shards: int = 1) -
     if shards > 1:
         dev.cli("sub", "scale", SUBSCRIPTION, "--shards", shards, "--yes")
     dev.fill(trial.streams)
+    until("the first records are pushed", lambda: handler.has_seen_records)
     return dev
 
 

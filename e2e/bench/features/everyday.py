@@ -7,9 +7,9 @@ from systems import Program, free_port
 from table import ROOT
 
 from .checks import expect, until
-from .delivery import SUBSCRIPTION, subscribe
+from .delivery import AT_LEAST_ONCE, SUBSCRIPTION, subscribe
 from .dev import Dev
-from .handlers import HttpHandler
+from .handlers import BatchWebhook, HttpHandler
 from .harness import Trial, small_case
 from .shapes import STREAM
 
@@ -59,15 +59,23 @@ def dev_stop(trial: Trial) -> None:
     expect(dev.server.process.returncode, 0, "the exit code")
 
 
-@small_case("dev-first-push", "cli")
-def dev_first_push(trial: Trial) -> None:
+def push_first_records(trial: Trial, handler: HttpHandler, *flags: str) -> None:
     """The time starts when `pyramid dev` is ready."""
-    handler = HttpHandler()
-    dev = subscribe(trial, handler)
+    dev = subscribe(trial, handler, *flags)
     with trial.timed():
         dev.append_all(trial.streams)
         handler.wait_for(trial.count)
     handler.check(trial.streams)
+
+
+@small_case("dev-first-push", "http")
+def dev_first_push(trial: Trial) -> None:
+    push_first_records(trial, HttpHandler())
+
+
+@small_case("dev-first-push", "webhook")
+def dev_first_webhook(trial: Trial) -> None:
+    push_first_records(trial, BatchWebhook(), *AT_LEAST_ONCE)
 
 
 @small_case("stream-info", "cli")
@@ -159,6 +167,19 @@ def sub_wait(trial: Trial) -> None:
     dev = start_subscribed(trial, handler)
     with trial.timed():
         dev.append_all(trial.streams)
+        dev.cli("sub", "wait", SUBSCRIPTION)
+    handler.check(trial.streams)
+
+
+@small_case("sub-wait-after-replay", "cli")
+def sub_wait_after_replay(trial: Trial) -> None:
+    handler = BatchWebhook()
+    dev = subscribe(trial, handler, *AT_LEAST_ONCE)
+    dev.append_all(trial.streams)
+    dev.cli("sub", "wait", SUBSCRIPTION)
+    handler.forget()
+    dev.cli("sub", "replay", SUBSCRIPTION, "--from=0", "--yes")
+    with trial.timed():
         dev.cli("sub", "wait", SUBSCRIPTION)
     handler.check(trial.streams)
 

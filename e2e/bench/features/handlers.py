@@ -34,6 +34,7 @@ class Handler:
         self.count = 0
         self.positions: dict[str, Any] = {}
         self.changed, self.is_open = threading.Condition(), threading.Event()
+        self.has_seen_records = False
         self.is_open.set()
 
     def serve(self) -> AbstractContextManager[str]:
@@ -51,6 +52,7 @@ class Handler:
 
     def admit(self, count: int) -> None:
         if count:
+            self.has_seen_records = True
             self.is_open.wait()
 
     def accept(self, request: Any, count: int) -> None:
