@@ -131,8 +131,14 @@ BEGIN
     -- A repeat takes no lock.
     FOREACH is_locked IN ARRAY ARRAY[false, true] LOOP
         old := @schema@.pyramid_outbox_capture_state(stream_name);
-        refusal := coalesce(@schema@.pyramid_outbox_capture_refusal(source, columns), CASE WHEN old.source <> source THEN
-            'the stream ' || stream_name || ' already has the rows of ' || old.source || '. Choose another stream, or first call pyramid_uncapture' END);
+        refusal := coalesce(@schema@.pyramid_outbox_capture_refusal(source, columns), CASE
+            WHEN old.source <> source THEN
+                'the stream ' || stream_name || ' already has the rows of ' || old.source || '. Choose another stream, or first call pyramid_uncapture'
+            -- The end of a capture sets diverged_at, and so does a restore to a time before the capture. A repair then follows.
+            WHEN old.state IS NULL AND @schema@.pyramid_outbox_has_published(stream_name) AND NOT EXISTS (
+                SELECT FROM @schema@.pyramid_outbox_streams WHERE stream = stream_name AND (diverged_at IS NOT NULL OR capture_tables IS NOT NULL)
+            ) THEN 'the stream ' || stream_name || ' has records from pyramid_publish, which consumers would take for rows. Choose a new stream'
+        END);
         IF refusal IS NOT NULL THEN
             RAISE invalid_parameter_value USING MESSAGE = 'pyramid_capture: ' || refusal;
         END IF;

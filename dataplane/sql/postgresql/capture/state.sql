@@ -226,12 +226,16 @@ BEGIN
     WHERE stream = stream_name AND capture_tables IS NOT NULL;
 END $$;
 
+-- Returns whether this outbox has formed a batch for a stream, or has a row that waits for one.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_has_published(stream_name text) RETURNS boolean STABLE LANGUAGE sql AS $$
+    SELECT EXISTS (SELECT FROM @schema@.pyramid_outbox_last_batch(stream_name) WHERE number > 0)
+        OR EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(stream_name, 0::bigint, 1))
+$$;
+
 -- Records that a stream may differ from its table until a repair. If nothing was published yet, a backfill is enough.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_capture_diverge(stream_name text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-    IF EXISTS (SELECT FROM @schema@.pyramid_outbox_last_batch(stream_name) WHERE number > 0)
-        OR EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(stream_name, 0::bigint, 1))
-    THEN
+    IF @schema@.pyramid_outbox_has_published(stream_name) THEN
         INSERT INTO @schema@.pyramid_outbox_streams (stream, diverged_at) VALUES (stream_name, clock_timestamp())
         ON CONFLICT (stream) DO UPDATE SET diverged_at = excluded.diverged_at;
     ELSE

@@ -143,6 +143,15 @@ BEGIN
         END IF;
     END IF;
 
+    -- Consumers would take the record for a row of the captured table, and a repair would delete its key. Both checks read
+    -- only the cached catalog. The first one is cheaper, and finds the sequence that the first capture creates.
+    IF to_regclass('@schema@.pyramid_captured_lastval') IS NOT NULL THEN
+        IF @schema@.pyramid_outbox_is_captured(stream) THEN
+            RAISE invalid_parameter_value USING MESSAGE =
+                'pyramid_publish: the stream ' || stream || ' is only for the rows of a captured table. Publish to another stream, or change the table';
+        END IF;
+    END IF;
+
     -- Within the INSERT, this call would be prepared for each row, also outside of a handler.
     IF current_setting('pyramid.matched_push', true) <> '' THEN
         row_cause := @schema@.pyramid_outbox_count_new(stream);

@@ -26,6 +26,7 @@ CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_reassign(old_name text, new_n
 BEGIN
     PERFORM @schema@.pyramid_outbox_check(), @schema@.pyramid_outbox_check_record(new_name, '', '', NULL);
     PERFORM @schema@.pyramid_outbox_lock(name) FROM unnest(ARRAY[least(old_name, new_name COLLATE "C"), greatest(old_name, new_name COLLATE "C")]) AS name;
+    PERFORM @schema@.pyramid_outbox_check_move(old_name, new_name);
     IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = new_name) THEN
         IF EXISTS (SELECT FROM @schema@.pyramid_outbox_batches WHERE stream = old_name) THEN
             RAISE invalid_parameter_value USING MESSAGE = 'pyramid_outbox_rename: this outbox has already sent to ' || new_name;
@@ -33,6 +34,9 @@ BEGIN
     END IF;
     UPDATE @schema@.pyramid_outbox_batches SET stream = new_name WHERE stream = old_name;
     UPDATE @schema@.pyramid_outbox SET stream = new_name WHERE stream = old_name;
+    -- If the rows are from a capture that has ended, the next capture needs a repair under the new name too.
+    UPDATE @schema@.pyramid_outbox_streams SET diverged_at = clock_timestamp()
+    WHERE stream = new_name AND EXISTS (SELECT FROM @schema@.pyramid_outbox_streams WHERE stream = old_name AND diverged_at IS NOT NULL);
 END $$;
 
 -- Gives a copy of a database a new identity. The original sends the rows that exist, so the function deletes those that

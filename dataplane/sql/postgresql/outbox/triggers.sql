@@ -79,6 +79,20 @@ BEGIN
     RETURN NULL;
 END $$;
 
+-- Fails if rows may not move between two streams. A capture would keep writing to the old stream, and the stream of a
+-- capture must have all rows of its table, and no others.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_check_move(old_name text, new_name text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    captured CONSTANT text := CASE
+        WHEN @schema@.pyramid_outbox_is_captured(old_name) THEN old_name WHEN @schema@.pyramid_outbox_is_captured(new_name) THEN new_name END;
+BEGIN
+    IF captured IS NOT NULL THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE =
+            'no row can move from or to ' || captured || ', which is the stream of a captured table. '
+            || 'To move a capture, call pyramid_uncapture, pyramid_outbox_rename and pyramid_capture in one transaction';
+    END IF;
+END $$;
+
 -- Takes a row out of the queue when a person deletes the row or changes its stream. A row with a new
 -- stream keeps its id from the queue, and waits as an untracked row.
 CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_dequeue() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -95,6 +109,8 @@ BEGIN
         RAISE object_not_in_prerequisite_state USING MESSAGE =
             'Pyramid''s schema @schema@ was renamed to ' || quote_ident(TG_TABLE_SCHEMA)
             || '; apply `pyramid sql postgresql` again, but first run SET search_path = ' || quote_ident(TG_TABLE_SCHEMA);
+    ELSIF TG_OP = 'UPDATE' THEN
+        PERFORM @schema@.pyramid_outbox_check_move(OLD.stream, NEW.stream);
     END IF;
 
     DELETE FROM @schema@.pyramid_outbox_queue WHERE mark = OLD.mark RETURNING id INTO queued_id;
