@@ -33,7 +33,7 @@ include e2e/tests/databases/released.mk
 	examples examples-all generate test test-slow test-sim test-smoke test-sql test-crates test-servers test-cli test-processes \
 	sim torture fuzz canaries golden monitoring-test stores-test clients-test kafka-test databases-test \
 	cluster-up cluster-down cluster-smoke cluster-test cluster-test-ipv6 upgrade-test \
-	valgrind bench-load bench bench-publish bench-instructions bench-kafka-port bench-backfill bench-failover bench-handover bench-history bench-soak bench-operator
+	valgrind bench-load bench bench-publish bench-instructions bench-kafka-port bench-backfill bench-features bench-failover bench-handover bench-history bench-soak bench-operator
 
 help:
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' \
@@ -251,9 +251,8 @@ fuzz: ## fuzz each decoder for SECONDS; TARGETS="records wal" selects decoders
 		$(CARGO) build --workspace --locked $(SHARE_TEST_BUILD) --features pyramid-fuzz/engine --bin pyramid-fuzz
 	e2e/fuzz/run.sh $(TARGET)/debug/pyramid-fuzz $(TARGET)/fuzz $(or $(SECONDS),60) $(TARGETS)
 
-# The data of a version that already has some is never replaced. The new data then goes into `next`.
-golden: ## write this version's golden buckets and data directories, and test those of all versions
-	$(TEST) --test it -- --ignored --exact golden::generate::write_golden_data
+golden: ## record the buckets and data directories of a new version or feature level, and test all; REPLACE=1 records the level again
+	$(if $(REPLACE),PYRAMID_REPLACE_GOLDEN=1) $(TEST) --test it -- --ignored --exact golden::generate::write_golden_data
 	$(TEST) --test it golden::
 
 canaries: ## plant bugs in a copy of the code, and show which test catches each; BUGS=forgets-fence selects some
@@ -334,6 +333,7 @@ upgrade-test: ## upgrade from the revision FROM to the checkout under load, roll
 ##@ Benchmarks (see e2e/bench/README.md)
 
 BENCH = $(abspath $(TARGET))/bench
+FEATURES = PYTHONPATH=e2e/bench $(PYTHON)/bin/python -B -m features
 # PEERS= leaves out Debezium, Kafka and NATS.
 PEERS := yes
 
@@ -373,6 +373,10 @@ bench-backfill: $(if $(BIN),,programs) $(KAFKA) $(KAFKA_TOOLS) $(DEBEZIUM) ## co
 	$(CC) -O2 -Wall -o $(BENCH)/slow-sync e2e/bench/slow_sync.c
 	e2e/bench/backfill.py --programs $(or $(BIN),$(DIST)) --slow-sync $(BENCH)/slow-sync \
 		--kafka $(KAFKA) --kafka-tools $(KAFKA_TOOLS) --debezium $(DEBEZIUM) $(BENCH_FLAGS)
+
+bench-features: PROGRAMS := pyramid pyramid-writer pyramid-pusher
+bench-features: $(if $(BIN),,programs) $(PYTHON) ## time each feature through each interface; CASES="append/http everyday" selects, and PUBLISH=1 updates the documentation
+	$(FEATURES) --programs $(or $(BIN),$(DIST)) --json $(TARGET)/features.json $(if $(PUBLISH),--publish) $(BENCH_FLAGS) $(CASES)
 
 bench-failover: programs ## measure the pause after 50 kills of the leader, leadership transfers, and the catch-up of a follower
 	e2e/bench/failover.py --programs $(DIST)

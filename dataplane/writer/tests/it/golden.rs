@@ -1,7 +1,7 @@
 //! Tests that this build starts on, and recovers from, what each release has stored.
 //!
-//! `tests/golden/<version>/<writer>` holds the bucket and the data directories of a small Writer.
-//! [`generate`] has written them with the code of that version. The directory of a release never
+//! `tests/golden/<set>/<writer>` holds the bucket and the data directories of a small Writer.
+//! [`generate`] has written each set with the code of one release or feature level. A set never
 //! changes, so if one of these tests fails, fix the build.
 
 mod check;
@@ -23,7 +23,7 @@ use pyramid_writer::task::Task::{self, Archiver, Shipper};
 use self::check::{
     assert_continues, assert_exports, assert_records, assert_salvages, assert_serves,
 };
-use self::files::{BUCKET, FENCED, GoldenWriter, NEXT, PRUNED, REPLICAS};
+use self::files::{BUCKET, FENCED, GoldenWriter, PRUNED, REPLICAS};
 use crate::machine::Machine;
 use crate::recover::{FROM_CHUNKS, TAKE_OVER, lose_snapshots_if, open, recover};
 use crate::replicas::{ALL_REPLICAS, Cluster};
@@ -216,12 +216,33 @@ async fn shipped_records_are_rebuilt_from_their_chunks() {
 
 #[test]
 fn every_kind_of_command_entry_and_object_is_stored() {
-    let missing = coverage::missing_kinds(GoldenWriter::all());
+    let missing = coverage::missing_kinds(GoldenWriter::of(&files::level_set()));
     assert!(
         missing.is_empty(),
-        "no golden Writer has {missing:?}; make one of the Writers in tests/it/golden/generate.rs \
-         store them, run `make golden`, and commit the result"
+        "the golden data of this feature level lacks {missing:?}; see \
+         docs/internals/compatibility-checks.md#golden-data"
     );
+}
+
+/// An older program refuses a field that it does not know, so only a new level may add one.
+#[test]
+fn stored_fields_change_only_with_the_feature_level() {
+    let recorded = files::stored_fields(&files::level_set());
+    let current = coverage::stored_fields();
+    let changed: Vec<_> = recorded.symmetric_difference(&current).collect();
+    assert!(
+        changed.is_empty(),
+        "stored.proto has changed in {changed:?} without a new feature level; see \
+         docs/internals/compatibility-checks.md#golden-data"
+    );
+}
+
+#[test]
+fn first_release_has_nothing_of_level_2() {
+    let missing = coverage::missing_kinds(GoldenWriter::of("0.1.0"));
+    for kind in coverage::LEVEL_2_KINDS {
+        assert!(missing.iter().any(|it| it == kind), "{kind}");
+    }
 }
 
 #[test]
@@ -231,14 +252,12 @@ fn data_of_releases_is_complete_and_unchanged() {
         releases.contains_key(env!("CARGO_PKG_VERSION")),
         "this version has no golden data; run `make golden`, and commit the result"
     );
-    let versions = files::versions()
+    let found: BTreeMap<_, _> = files::sets()
         .into_iter()
-        .filter(|version| version != NEXT);
-    let found: BTreeMap<_, _> = versions
         .map(|it| (it.clone(), files::checksum(&it)))
         .collect();
     assert_eq!(
         found, releases,
-        "the data of a release must never change; restore it from Git"
+        "recorded golden data must never change; restore it from Git"
     );
 }

@@ -57,7 +57,11 @@ pub(super) async fn assert_serves(
     writer: &mut Writer,
     store: &Arc<MemoryStore>,
 ) {
-    assert_eq!(writer.get_info().await.epoch, expected.epoch);
+    let info = writer.get_info().await;
+    assert_eq!(
+        (info.epoch, info.feature_level),
+        (expected.epoch, expected.feature_level())
+    );
     let listed = writer
         .calls
         .list_streams(pb::ListStreamsRequest::default())
@@ -182,6 +186,19 @@ async fn assert_erasures(name: &str, stream: &Stream, writer: &mut Writer) {
     }
     for receipt in &receipts[..stream.completed_erasures] {
         assert!(receipt.completed_time_ms.is_some(), "{name}: {receipt:?}");
+    }
+    if let Some(key) = &stream.repeated_key {
+        let count = receipts.len();
+        for (number, was_erased) in [(count - 1, true), (count, false)] {
+            let request = pb::CheckErasureRequest {
+                stream: name.to_owned(),
+                keys: vec![key.clone().into()],
+                after: format!("{number}:{}", receipts[number - 1].id),
+                ..Default::default()
+            };
+            let response = writer.calls.check_erasure(request).await.unwrap();
+            assert_eq!(response.into_inner().was_erased, [was_erased], "{name}");
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use pyramid_protocol::pb::v1 as pb;
+use pyramid_state::entry::FEATURE_LEVEL_MAX;
 use serde::{Deserialize, Serialize};
 
 /// The uid of the namespace of all declaring objects.
@@ -15,6 +16,8 @@ const NAMESPACE_UID: &str = "uid of the namespace";
 pub(super) struct Expected {
     /// The size of a WAL segment in the data directories.
     pub(super) segment_bytes: u64,
+    /// The files of level 1 lack this field.
+    feature_level: Option<u32>,
     pub(super) epoch: u64,
     pub(super) streams: BTreeMap<String, Stream>,
     pub(super) subscriptions: BTreeMap<String, Subscription>,
@@ -53,6 +56,8 @@ pub(super) struct Stream {
     pub(super) completed_erasures: usize,
     /// The number of records that each of the first erasures has erased.
     pub(super) erased_counts: Vec<u64>,
+    /// The key that the last erasure has named again, with the same end as the erasure before it.
+    pub(super) repeated_key: Option<String>,
     /// The records that are neither trimmed nor lost.
     pub(super) records: Vec<Record>,
     /// The records that a replica of epoch 0 has handed in, without knowing them to be committed.
@@ -152,6 +157,19 @@ fn object(name: &str, generation: u64) -> pb::ObjectRef {
 }
 
 impl Expected {
+    /// Describes an empty Writer that will end at the newest feature level.
+    pub(super) fn new(segment_bytes: u64) -> Self {
+        Self {
+            segment_bytes,
+            feature_level: Some(FEATURE_LEVEL_MAX),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn feature_level(&self) -> u32 {
+        self.feature_level.unwrap_or(1)
+    }
+
     #[track_caller]
     pub(super) fn stream(&mut self, name: &str) -> &mut Stream {
         self.streams.get_mut(name).expect("the stream is declared")

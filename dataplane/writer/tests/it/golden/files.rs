@@ -1,8 +1,10 @@
 //! Reads and writes the files below `tests/golden`.
 //!
 //! ```text
-//! releases.txt                  each released version, with the checksum of its directory
-//! <version>/<writer>/           `next` stands for a version that is not released yet
+//! releases.txt                  each set, with the checksum of its directory
+//! <set>/                        a version such as `0.1.0`, or a feature level such as `level-2`
+//! <set>/fields.txt              the numbers of the fields in `stored.proto`, from level 2 on
+//! <set>/<writer>/
 //!     expected.json             what the Writer must serve
 //!     keys.txt                  its key file
 //!     bucket/                   its objects, as a `file:` object store has them
@@ -10,10 +12,11 @@
 //!     replica-<n>/, fenced/     its data directories; `zstd -d` restores the WAL segments
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use pyramid_state::entry::FEATURE_LEVEL_MAX;
 use pyramid_storage::{Keks, MemoryStore, ObjectKey};
 use pyramid_wal::disk::Disk as _;
 use pyramid_wal::disk::sim::SimDisk;
@@ -22,15 +25,13 @@ use sha2::{Digest as _, Sha256};
 use super::expected::Expected;
 use crate::machine::Machine;
 
-/// The directory for what this build stores beyond its last release.
-pub(super) const NEXT: &str = "next";
-
 pub(super) const BUCKET: &str = "bucket";
 pub(super) const PRUNED: &str = "pruned";
 pub(super) const REPLICAS: [&str; 3] = ["replica-0", "replica-1", "replica-2"];
 pub(super) const FENCED: &str = "fenced";
 
 const RELEASES_FILE: &str = "releases.txt";
+const FIELDS_FILE: &str = "fields.txt";
 const EXPECTED_FILE: &str = "expected.json";
 const KEY_FILE: &str = "keys.txt";
 
@@ -62,23 +63,24 @@ impl GoldenWriter {
         golden
     }
 
-    /// Returns the Writers of all versions. A failed test shows which one it has read last.
-    #[expect(clippy::print_stderr, reason = "the output is captured")]
+    /// Returns the Writers of all sets.
     pub(super) fn all() -> impl Iterator<Item = Self> {
-        let versions = versions();
+        let sets = sets();
         assert!(
-            !versions.is_empty(),
+            !sets.is_empty(),
             "there is no golden data; run `make golden`"
         );
-        let directories = versions.into_iter().flat_map(|version| {
-            let writers = subdirectories(&root().join(&version));
-            writers
-                .into_iter()
-                .map(move |writer| format!("{version}/{writer}"))
-        });
-        directories.map(|directory| {
-            eprintln!("reading tests/golden/{directory}");
-            Self(read_tree(&root().join(directory)))
+        sets.into_iter().flat_map(|set| Self::of(&set))
+    }
+
+    /// Returns the Writers of one set. A failed test shows which one it has read last.
+    #[expect(clippy::print_stderr, reason = "the output is captured")]
+    pub(super) fn of(set: &str) -> impl Iterator<Item = Self> + use<> {
+        let set = set.to_owned();
+        let directory = directory_of(&set);
+        subdirectories(&directory).into_iter().map(move |writer| {
+            eprintln!("reading tests/golden/{set}/{writer}");
+            Self(read_tree(&directory.join(writer)))
         })
     }
 
@@ -181,6 +183,15 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
+fn directory_of(set: &str) -> PathBuf {
+    let directory = root().join(set);
+    assert!(
+        directory.exists(),
+        "{set} has no golden data; run `make golden`, and commit the result"
+    );
+    directory
+}
+
 fn subdirectories(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
     let entries = entries.filter(|entry| entry.path().is_dir());
@@ -209,47 +220,68 @@ fn read_tree(directory: &Path) -> Files {
     files
 }
 
-/// Returns the versions that have a directory.
-pub(super) fn versions() -> Vec<String> {
+/// Returns the name of the set of this build's feature level.
+pub(super) fn level_set() -> String {
+    format!("level-{FEATURE_LEVEL_MAX}")
+}
+
+/// Returns the sets that have a directory.
+pub(super) fn sets() -> Vec<String> {
     subdirectories(&root())
 }
 
-/// Returns the recorded checksum of each released version.
+/// Returns the recorded checksum of each set.
 pub(super) fn releases() -> BTreeMap<String, String> {
     let text = fs::read_to_string(root().join(RELEASES_FILE)).unwrap_or_default();
     let lines = text.lines().map(|line| line.split_once(' ').unwrap());
     lines
-        .map(|(version, checksum)| (version.to_owned(), checksum.to_owned()))
+        .map(|(set, checksum)| (set.to_owned(), checksum.to_owned()))
         .collect()
 }
 
-/// Returns the SHA-256 of the paths, lengths and contents of a version's files.
-pub(super) fn checksum(version: &str) -> String {
+/// Returns the SHA-256 of the paths, lengths and contents of a set's files.
+pub(super) fn checksum(set: &str) -> String {
     let mut hash = Sha256::new();
-    for (path, bytes) in read_tree(&root().join(version)) {
+    for (path, bytes) in read_tree(&root().join(set)) {
         hash.update(format!("{path} {}\n", bytes.len()));
         hash.update(bytes);
     }
     hex::encode(hash.finalize())
 }
 
-/// Stores the Writers as those of this version, or as [`NEXT`] if the version already has some.
-/// Returns the name of the directory.
-pub(super) fn save(writers: &[(&str, GoldenWriter)]) -> &'static str {
-    let mut releases = releases();
-    let own = env!("CARGO_PKG_VERSION");
-    let version = if releases.contains_key(own) {
-        NEXT
-    } else {
-        own
-    };
-    if root().join(NEXT).exists() {
-        fs::remove_dir_all(root().join(NEXT)).unwrap();
+/// Returns the fields of `stored.proto` with which a set was written.
+pub(super) fn stored_fields(set: &str) -> BTreeSet<String> {
+    let text = fs::read_to_string(directory_of(set).join(FIELDS_FILE)).unwrap();
+    text.lines().map(str::to_owned).collect()
+}
+
+/// Returns the sets of this version and of this feature level that are not recorded yet. With
+/// `replaces_level`, that includes the set of the level, unless a release has that level.
+pub(super) fn sets_to_write(replaces_level: bool) -> Vec<String> {
+    let mut recorded = releases();
+    if replaces_level {
+        recorded.remove(&level_set());
+        let mut released = recorded.keys().flat_map(|set| GoldenWriter::of(set));
+        assert!(
+            released.all(|it| it.expected().feature_level() < FEATURE_LEVEL_MAX),
+            "a release has feature level {FEATURE_LEVEL_MAX}; raise FEATURE_LEVEL_MAX"
+        );
     }
-    let directory = root().join(version);
+    let mut sets = vec![env!("CARGO_PKG_VERSION").to_owned(), level_set()];
+    sets.retain(|set| !recorded.contains_key(set));
+    sets
+}
+
+/// Stores the Writers and the fields of `stored.proto` as a set, and records its checksum.
+pub(super) fn save(set: &str, writers: &[(&str, GoldenWriter)], fields: &BTreeSet<String>) {
+    let mut releases = releases();
+    let directory = root().join(set);
+    if releases.contains_key(set) {
+        fs::remove_dir_all(&directory).unwrap();
+    }
     assert!(
         !directory.exists(),
-        "{version} is not in {RELEASES_FILE}; restore its line from Git"
+        "{set} is not in {RELEASES_FILE}; restore its line from Git"
     );
     for (name, GoldenWriter(files)) in writers {
         for (path, bytes) in files {
@@ -258,13 +290,13 @@ pub(super) fn save(writers: &[(&str, GoldenWriter)]) -> &'static str {
             fs::write(path, bytes).unwrap();
         }
     }
-    if version != NEXT {
-        releases.insert(version.to_owned(), checksum(version));
-        let lines: Vec<_> = releases
-            .iter()
-            .map(|(name, sum)| format!("{name} {sum}\n"))
-            .collect();
-        fs::write(root().join(RELEASES_FILE), lines.concat()).unwrap();
-    }
-    version
+    let lines: Vec<_> = fields.iter().map(|field| format!("{field}\n")).collect();
+    fs::write(directory.join(FIELDS_FILE), lines.concat()).unwrap();
+
+    releases.insert(set.to_owned(), checksum(set));
+    let lines: Vec<_> = releases
+        .iter()
+        .map(|(name, sum)| format!("{name} {sum}\n"))
+        .collect();
+    fs::write(root().join(RELEASES_FILE), lines.concat()).unwrap();
 }

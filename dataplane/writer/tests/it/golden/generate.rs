@@ -34,7 +34,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::coverage::missing_kinds;
+use super::coverage::{missing_kinds, stored_fields};
 use super::expected::{Expected, Position, Skip, Subscription};
 use super::files::{self, FENCED, GoldenWriter, PRUNED, REPLICAS, set_keys};
 use super::record::request;
@@ -74,6 +74,12 @@ const CHECKOUT: &str = "spiffe://td/ns/shop/sa/checkout";
 #[test]
 #[ignore = "it writes to the checkout; `make golden` runs it"]
 fn write_golden_data() {
+    let sets = files::sets_to_write(std::env::var_os("PYRAMID_REPLACE_GOLDEN").is_some());
+    assert!(
+        !sets.is_empty(),
+        "this version and this feature level already have golden data; see \
+         docs/internals/compatibility-checks.md#golden-data"
+    );
     let threads = [
         spawn("single", single),
         spawn("recovered", recovered),
@@ -89,13 +95,16 @@ fn write_golden_data() {
             result.unwrap_or_else(|_| panic!("the Writer `{name}` has failed; see above")),
         )
     });
-    // A release must not depend on the data of an earlier one.
+    // A set must not depend on the data of an earlier one.
     let missing = missing_kinds(writers.iter().map(|(_, golden)| golden));
     assert!(
         missing.is_empty(),
         "none of the Writers has stored {missing:?}"
     );
-    crate::print_stats(&format!("wrote tests/golden/{}", files::save(&writers)));
+    for set in sets {
+        files::save(&set, &writers, &stored_fields());
+        crate::print_stats(&format!("wrote tests/golden/{set}"));
+    }
 }
 
 /// Runs a history on a thread with its name and a paused clock, so that each reports its own failure.
@@ -188,10 +197,7 @@ async fn single() -> GoldenWriter {
     });
     let config = busy_config(&machine);
     let (phase, phases) = watch::channel(MemberPhase::Empty);
-    let mut expected = Expected {
-        segment_bytes: config.segment_bytes,
-        ..Expected::default()
-    };
+    let mut expected = Expected::new(config.segment_bytes);
     let mut writer = machine
         .start_with(config, |environment| {
             environment.store = Arc::clone(&layer) as _;
@@ -211,6 +217,7 @@ async fn single() -> GoldenWriter {
     Box::pin(erase_records(&mut expected, &mut writer, &member)).await;
     machine.store.clear_faults();
     Box::pin(drop_erasure_rules(&mut expected, &mut writer, &member)).await;
+    Box::pin(repeat_erasure(&mut expected, &mut writer, &member)).await;
     Box::pin(compact_and_rotate(
         &mut expected,
         &mut writer,
@@ -499,6 +506,25 @@ async fn drop_erasure_rules(expected: &mut Expected, writer: &mut Writer, member
     expected.ship(writer, name, 1).await;
 }
 
+/// Leaves two erasures of one key with the same end, which only a parking stream or a stream with an
+/// outbox stores. The subscription `mail` parks in this stream.
+async fn repeat_erasure(expected: &mut Expected, writer: &mut Writer, member: &Member) {
+    let name = "parked";
+    expected.declare(writer, name, |_| {}).await;
+    expected.append(writer, name, 3).await;
+    expected.seal(writer, name).await;
+    for _ in 0..2 {
+        expected.erase(writer, name, "customer-0", 0).await;
+    }
+    wait_for_state(member, "both erasures", |state| {
+        !stream(state, name).is_erasing()
+    })
+    .await;
+    expected.stream(name).completed_erasures = 2;
+    expected.stream(name).repeated_key = Some("customer-0".to_owned());
+    expected.ship(writer, name, 1).await;
+}
+
 /// Leaves a pass that has rewritten its chunk and waits for the recovery window. No later run of the
 /// Writer has a compactor to complete it.
 async fn start_erasure(expected: &mut Expected, writer: &mut Writer, member: &Member) {
@@ -638,10 +664,7 @@ async fn recovered() -> GoldenWriter {
     let mut config = quiet_config(&lost);
     // The archive then omits the shipped records, so that a lost chunk cannot be rebuilt.
     config.chunks.archive_interval = Duration::from_secs(600);
-    let mut expected = Expected {
-        segment_bytes: config.segment_bytes,
-        ..Expected::default()
-    };
+    let mut expected = Expected::new(config.segment_bytes);
     let (mut writer, _) = lost.bootstrap_with_tenants(config).await;
     expected.declare(&mut writer, "ledger", |_| {}).await;
     expected.ship(&mut writer, "ledger", 3).await;
@@ -739,10 +762,7 @@ async fn lose_second_record(expected: &mut Expected, writer: &mut Writer, store:
 async fn start_cluster(tasks: &'static [Task]) -> (Expected, Cluster) {
     let mut cluster = Cluster::new(tasks, &BINARY_SEGMENT_FLAGS);
     let segment_bytes = cluster.configs[0].segment_bytes;
-    let expected = Expected {
-        segment_bytes,
-        ..Expected::default()
-    };
+    let expected = Expected::new(segment_bytes);
     for replica in ALL_REPLICAS {
         set_keys(&cluster.machines[replica], KEYS);
         cluster.configs[replica].chunks.recovery_window = LONG_WINDOW;
@@ -818,10 +838,7 @@ async fn replicated() -> GoldenWriter {
 async fn start_with_ledger(machine: &Machine) -> (Expected, Writer) {
     set_keys(machine, KEYS);
     let config = quiet_config(machine);
-    let mut expected = Expected {
-        segment_bytes: config.segment_bytes,
-        ..Expected::default()
-    };
+    let mut expected = Expected::new(config.segment_bytes);
     let (mut writer, _) = machine.bootstrap_with_tenants(config).await;
     expected.declare(&mut writer, "ledger", |_| {}).await;
     expected.ship(&mut writer, "ledger", 2).await;
@@ -861,10 +878,7 @@ async fn upgraded() -> GoldenWriter {
     let mut config = quiet_config(&machine);
     config.chunks.chunk_age = SHORT_CHUNK_AGE;
     config.chunks.index.page_chunks_max = 4;
-    let mut expected = Expected {
-        segment_bytes: config.segment_bytes,
-        ..Expected::default()
-    };
+    let mut expected = Expected::new(config.segment_bytes);
     let first_version = Config {
         feature_level_max: 1,
         ..config.clone()
