@@ -72,6 +72,7 @@ lint: tools docs lint-scripts build $(PYTHON) ## before you push: run the linter
 	$(PYTHON)/bin/python -B e2e/tools/mirror/test_mirror.py
 	$(PYTHON)/bin/python -B e2e/tools/release/test_release.py
 	e2e/bench/table.py --check
+	$(FEATURES) --check
 	e2e/tools/canaries/canaries.py check
 	.tools/actionlint -shellcheck .tools/shellcheck .github/workflows/*.yml
 	@! grep -n 'uses: [^.]' .github/workflows/*.yml | grep -Ev '@[0-9a-f]{40} ' || \
