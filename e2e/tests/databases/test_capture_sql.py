@@ -161,6 +161,36 @@ class Definitions(CaptureSql):
                 self.assert_fails(error, f"CREATE {table}; SELECT pyramid_capture('t', {arguments})")
         return self.assert_fails("has no capture", "SELECT pyramid_backfill('typo')")
 
+    def test_captured_and_published_records_never_share_a_stream(self):
+        pusher = self.capture("item", rows="INSERT INTO item VALUES (1, 1)")
+        self.server.admin.query("CREATE ROLE shop LOGIN")
+        self.session.execute("SELECT pyramid_grant('shop', 'publish')")
+        shop = self.enterContext(as_role(self.db, "shop").connect())
+        self.assert_fails("Publish to another stream", "SELECT pyramid_publish('item', '2', 'event')", shop)
+        shop.execute("SELECT pyramid_publish('events', '2', 'event')")
+        self.assert_fails("no row can move from or to item", "UPDATE pyramid_outbox SET stream = 'item'")
+        self.assertEqual(numbers(pusher), {"1": 1})
+
+        capture = f"CREATE TABLE t {ITEM}; SELECT pyramid_capture('t', 'events', '{{n}}')"
+        self.assert_fails("has records from pyramid_publish", capture)
+        self.assertTrue(ModelPusher(self.other, "events").send())
+        self.assert_fails("has records from pyramid_publish", capture)
+        self.session.execute("SELECT pyramid_uncapture('item')")
+        shop.execute("SELECT pyramid_publish('item', '2', 'event')")
+
+    def test_rename_needs_the_end_of_the_capture_and_then_a_repair(self):
+        pusher = self.capture("item")
+        for names in ["'item', 'new'", "'old', 'item'"]:
+            self.assert_fails("To move a capture, call pyramid_uncapture", f"SELECT pyramid_outbox_rename({names})")
+        self.session.execute("INSERT INTO item VALUES (1, 1)")
+        self.assert_fails("no row can move from or to item", "UPDATE pyramid_outbox SET stream = 'new'")
+        pusher.finish()
+        self.session.execute("""
+            SELECT pyramid_uncapture('item'); SELECT pyramid_outbox_rename('item', 'new'); SELECT pyramid_capture('item', 'new', '{n}');
+            INSERT INTO item VALUES (2, 2)""")
+        self.assertEqual(self.db.query("SELECT stream, state FROM pyramid_captures()"), [("new", "needs repair")])
+        self.assertEqual(self.db.query("SELECT DISTINCT stream FROM pyramid_outbox"), [("new",)])
+
     def test_repeat_changes_nothing_and_other_columns_backfill(self):
         pusher = self.capture("item", rows="INSERT INTO item VALUES (1, 1, 's')")
         pusher.finish()
