@@ -97,10 +97,17 @@ spec:
     # The webhook refuses such Pods, but only the workload's events would show that.
     - expression: >-
         !('pyramid.dev/outbox-url' in variables.pod) ||
-        !variables.pod['pyramid.dev/outbox-url'].matches('(?i)://.*:.*@|[?&]password=')
+        !variables.pod['pyramid.dev/outbox-url'].matches(
+        '(?i)://[^/?]*:[^/?]*@|[?&]password=|(password|oauth_client_secret|scram_(client|server)_key)=[^&]')
       message: >-
         pyramid.dev/outbox-url has a password, so the Pods will be refused; change that password, and
         keep it only in the Secret of pyramid.dev/outbox-secret
+    - expression: >-
+        !('pyramid.dev/outbox-url' in variables.pod) ||
+        !variables.pod['pyramid.dev/outbox-url'].matches('://.*[/?].*@')
+      message: >-
+        pyramid.dev/outbox-url has an @ after the host, so the Pods will be refused; write it as %40, or,
+        if it follows a password, change that password and keep it only in the Secret of pyramid.dev/outbox-secret
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -378,17 +378,21 @@ async fn annotation_outside_the_pod_template_gets_a_warning() {
     let output = cloud.run(&create).await;
     assert!(output.contains("but gets no pusher"), "{output}");
 
-    for (url, is_warned) in [
-        ("postgresql://app@db:5432/shop", false),
-        ("postgresql://app:hunter2@db/shop", true),
-        ("postgresql://db/shop?password=hunter2", true),
+    for (url, has_password, has_late_at_sign) in [
+        ("postgresql://app@db:5432/shop?sslpassword=", false, false),
+        ("postgresql://app:hunter2@db/shop", true, false),
+        ("postgresql://db/shop?password=hunter2", true, false),
+        ("postgresql://db/shop?sslpassword=hunter2", true, false),
+        ("postgresql://db:5432/shop?user=a@b", false, true),
     ] {
         let mut object = workload("Deployment", &[]);
         object["spec"]["template"]["metadata"]["annotations"] =
             json!({"pyramid.dev/outbox": "orders", "pyramid.dev/outbox-url": url});
         let create = format!("echo '{object}' | kubectl create --dry-run=server -f - 2>&1");
         let output = cloud.run(&create).await;
-        assert_eq!(output.contains("has a password"), is_warned, "{output}");
+        let is_warned = has_password || has_late_at_sign;
+        assert_eq!(output.contains("has a password"), has_password, "{output}");
+        assert_eq!(output.contains("as %40"), has_late_at_sign, "{output}");
         assert_eq!(output.contains("Warning"), is_warned, "{output}");
         assert!(!output.contains("hunter2"), "{output}");
     }

@@ -15,6 +15,13 @@ use super::refusal::{APPEND_STREAMS_MAX, InjectionRefusal, OUTBOX_STREAMS_MAX, S
 
 /// The prefix of all Pyramid annotations.
 pub(super) const PREFIX: &str = "pyramid.dev/";
+/// The parameters of libpq whose values are secret. The first one also matches `sslpassword`.
+const SECRET_PARAMETERS: [&str; 4] = [
+    "password=",
+    "oauth_client_secret=",
+    "scram_client_key=",
+    "scram_server_key=",
+];
 /// The annotations that users may set.
 pub(super) const KNOWN_ANNOTATIONS: [&str; 13] = [
     SUBSCRIPTIONS,
@@ -320,14 +327,19 @@ fn check_outbox_url(text: &str) -> Result<(), InjectionRefusal> {
     if !matches!(scheme.split('+').next(), Some("postgresql" | "postgres")) {
         return Err(InjectionRefusal::InvalidUrl);
     }
-    // A password may contain any separator, so everything before the last @ counts.
-    let (credentials, _) = rest.rsplit_once('@').unwrap_or_default();
-    let is_password = |parameter: &str| {
-        let name = parameter.split_once('=').map(|(name, _)| name);
-        name.is_some_and(|it| it.eq_ignore_ascii_case("password"))
+    let (authority, after_host) = rest.split_once(['/', '?']).unwrap_or((rest, ""));
+    let (credentials, _) = authority.rsplit_once('@').unwrap_or_default();
+    let has_secret = |part: &str| {
+        // The pusher accepts this parameter if it is empty.
+        let part = part.strip_suffix("sslpassword=").unwrap_or(part);
+        SECRET_PARAMETERS.iter().any(|it| part.contains(it))
     };
-    if credentials.contains(':') || rest.split(['?', '&']).any(is_password) {
+    if credentials.contains(':') || rest.to_ascii_lowercase().split('&').any(has_secret) {
         return Err(InjectionRefusal::PasswordInUrl);
+    }
+    // This can be the end of a password that has a / or a ?, so the pusher refuses it too.
+    if after_host.contains('@') {
+        return Err(InjectionRefusal::AtSignAfterHost);
     }
     Ok(())
 }

@@ -119,6 +119,12 @@ pub(crate) enum InjectionRefusal {
          change that password, and keep it only in the Secret of {OUTBOX_SECRET}"
     )]
     PasswordInUrl,
+    /// The `@` may belong to a parameter or follow a password, so the URL is not quoted.
+    #[error(
+        "annotation {OUTBOX_URL} has an @ after the host; write it as %40, or, if it follows a \
+         password, change that password and keep it only in the Secret of {OUTBOX_SECRET}"
+    )]
+    AtSignAfterHost,
     /// The outbox has no database.
     #[error(
         "annotation {OUTBOX} needs {OUTBOX_SECRET}; add it with the name of the Secret that has \
@@ -174,6 +180,7 @@ impl InjectionRefusal {
             | Self::OutboxWithoutSecret
             | Self::InvalidUrl
             | Self::PasswordInUrl
+            | Self::AtSignAfterHost
             | Self::DatabaseWithoutOutbox { .. } => ReviewOutcome::Annotation,
             Self::TooManySubscriptions { .. }
             | Self::TooManyAppends { .. }

@@ -840,12 +840,20 @@ fn url_annotation_with_a_password_is_refused_unquoted() {
     for url in [
         "postgres://app@db:5432/shop?sslmode=require&sslpassword=",
         "postgresql+psycopg://[::1]:5432,db/password",
+        "postgresql://db:5432/shop?sslpassword=&user=a%40b",
     ] {
         assert!(is_injected(&outbox_pod_with_url("db", url)), "{url}");
     }
     for (url, expected) in [
         ("postgresql://app:hunter2@db/shop", "has a password"),
-        ("postgresql://app:1/?@hunter2@db/shop", "has a password"),
+        (
+            "postgresql://app:1/?@hunter2@db/shop",
+            "an @ after the host",
+        ),
+        ("postgresql://db:5432/shop?user=a@b", "write it as %40"),
+        ("postgresql://db?sslpassword=hunter2", "has a password"),
+        ("postgresql://db?scram_client_key=hunter2", "has a password"),
+        ("postgresql://db?password=&hunter2", "has a password"),
         ("postgresql://db?password=hunter2", "has a password"),
         ("postgresql://db?user=a&Password=hunter2", "has a password"),
         ("host=db password=hunter2", "is not a PostgreSQL URL"),
