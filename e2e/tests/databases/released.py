@@ -6,6 +6,7 @@ the parts of its manual that users have copied. test_released_recording.py wrote
 
 import json
 import os
+import re
 import sys
 import tarfile
 import threading
@@ -16,7 +17,7 @@ from itertools import cycle
 from pathlib import Path
 
 from deployment import SPLIT_MARKER
-from fixtures import PostgreSQL, PostgreSQLDatabase, TestCase, code_blocks, positions_of
+from fixtures import PostgreSQL, PostgreSQLDatabase, TestCase, code_blocks, positions_of, program, run
 from harness import ROOT
 from outbox import Pusher, headers_of
 
@@ -37,6 +38,8 @@ BILLING_TABLES = """
     CREATE TABLE billing.totals (customer text PRIMARY KEY, cents numeric NOT NULL);
     GRANT ALL ON SCHEMA billing TO app, application;
     GRANT ALL ON billing.totals TO app, application"""
+# `pyramid dev` issues new certificates if it finds none, whereas recorded certificates would expire.
+UNRECORDED = {"tls", "dev.json"}
 GRANTS = {"shop": ["grants-outbox-guide.sql", "grants-header.sql"], "billing": ["grants-sql-reference.sql", "grants-header.sql"]}
 
 
@@ -59,6 +62,28 @@ def as_role(db, role):
 
 def released_program(name):
     return Path(os.environ["RELEASED_BIN"], name).resolve()
+
+
+def schema_of(db):
+    # pg_dump makes up a new key for `\restrict` each time.
+    return re.sub(r"(?m)^\\(un)?restrict .*", "", run(program("pg_dump"), "--schema-only", db.url))
+
+
+def portable_dump(db):
+    # Older versions of psql do not know these commands, and older servers this setting.
+    return re.sub(r"(?m)^(\\(un)?restrict |SET transaction_timeout ).*\n", "", run(program("pg_dump"), db.url))
+
+
+def recorded_entry(entry):
+    entry.uid = entry.gid = 0
+    entry.uname = entry.gname = ""
+    return None if Path(entry.name).name in UNRECORDED else entry
+
+
+def extract(archive, directory):
+    with tarfile.open(archive) as stored:
+        stored.extraction_filter = getattr(tarfile, "data_filter", None)
+        stored.extractall(directory)
 
 
 class Scenario(TestCase):
@@ -96,9 +121,7 @@ class Scenario(TestCase):
 
     def restore(self):
         """Loads the recorded databases, volume and bucket."""
-        with tarfile.open(RECORDING / "stored.tar.xz") as stored:
-            stored.extraction_filter = getattr(tarfile, "data_filter", None)
-            stored.extractall(self.directory)
+        extract(RECORDING / "stored.tar.xz", self.directory)
         for db in [self.shop, self.billing]:
             as_role(db, "postgres").run_script((self.directory / f"{db.name}.sql").read_text())
 

@@ -8,15 +8,10 @@ import os
 import re
 import time
 
-from fixtures import positions_of, program, run
-from released import RELEASED_SQL, ROLES_OF_HEADER, ROLES_OF_PAGES, SHARDS, Scenario, as_role
+from fixtures import positions_of
+from released import RELEASED_SQL, ROLES_OF_HEADER, ROLES_OF_PAGES, SHARDS, Scenario, as_role, schema_of
 
 ADVICE = re.compile(r"revision 1 .*?`(pyramid sql .*?)`")
-
-
-def schema_of(db):
-    # pg_dump makes up a new key for `\restrict` each time.
-    return re.sub(r"(?m)^\\(un)?restrict .*", "", run(program("pg_dump"), "--schema-only", db.url))
 
 
 def rows_of(db):

@@ -6,16 +6,13 @@ import re
 import shutil
 import tarfile
 import textwrap
-from pathlib import Path
 
-from fixtures import program, run
+from fixtures import run
 from harness import ROOT
-from released import RECORDING, RELEASED_SQL, ROLES_OF_PAGES, SHARDS, Scenario, released_program
+from released import RECORDING, RELEASED_SQL, ROLES_OF_PAGES, SHARDS, Scenario, portable_dump, recorded_entry, released_program
 
 COMMIT = "6876a893"
 ORDERS_PER_STEP = 48
-# `pyramid dev` issues new certificates if it finds none, whereas recorded certificates would expire.
-UNRECORDED = {"tls", "dev.json"}
 
 
 def manual():
@@ -32,12 +29,6 @@ def manual():
         "grants-sql-reference.sql": re.search(r"`(GRANT .*?)`", page("docs/reference/sql.md"))[1] + ";\n",
         "grants-header.sql": textwrap.dedent(re.sub(r"(?m)^--", "", header)).rstrip() + "\n",
     }
-
-
-def recorded_entry(entry):
-    entry.uid = entry.gid = 0
-    entry.uname = entry.gname = ""
-    return None if Path(entry.name).name in UNRECORDED else entry
 
 
 class RecordingWithReleasedPrograms(Scenario):
@@ -107,6 +98,5 @@ class RecordingWithReleasedPrograms(Scenario):
             stored.add(self.directory / ".pyramid", ".pyramid", filter=recorded_entry)
             for db in [self.shop, self.billing]:
                 dump = self.directory / f"{db.name}.sql"
-                # Older versions of psql do not know these commands, and older servers this setting.
-                dump.write_text(re.sub(r"(?m)^(\\(un)?restrict |SET transaction_timeout ).*\n", "", run(program("pg_dump"), db.url)))
+                dump.write_text(portable_dump(db))
                 stored.add(dump, dump.name, filter=recorded_entry)

@@ -1,7 +1,8 @@
 """Refuses changes that break an interface of a released version.
 
-Each directory beside this file is the baseline of one version, and `--freeze` writes that of the
-current one. See docs/internals/compatibility-checks.md#breaking-changes.
+A directory beside this file is the baseline of one version, and `--freeze` writes that of the current
+one. A directory `revision-N` has the final SQL of that revision, from `make golden-sql`.
+See docs/internals/compatibility-checks.md#breaking-changes.
 """
 
 import argparse
@@ -83,10 +84,12 @@ def check(current):
     baselines = sorted((path for path in HERE.glob("[0-9]*") if path.is_dir()), key=lambda it: numbers(it.name))
     if not baselines:
         sys.exit("e2e/tools/compatibility has no baseline; restore it, or run `make freeze`")
+    revisions = sorted(HERE.glob("revision-*"), key=lambda it: numbers(it.name))
     versions = {}
     breakable = set()
-    for baseline in baselines:
-        for file, (_, changes) in INTERFACES.items():
+    for baseline in baselines + revisions:
+        for file in ["postgresql.sql"] if baseline in revisions else INTERFACES:
+            _, changes = INTERFACES[file]
             for change in set(changes((baseline / file).read_bytes(), current[file])):
                 versions.setdefault(change, []).append(baseline.name)
                 if may_break(file, change):
@@ -98,7 +101,7 @@ def check(current):
     for file, listed in [("harmless.txt", harmless), ("breaks.txt", deliberate)]:
         if unused := sorted(listed - versions.keys()):
             sys.exit("\n".join([f"remove these lines from e2e/tools/compatibility/{file}, because they match no change:", *unused]))
-    print(f"no breaking changes since {', '.join(path.name for path in baselines)}")
+    print(f"no breaking changes since {', '.join(path.name for path in baselines + revisions)}")
 
 
 def main():

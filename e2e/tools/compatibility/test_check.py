@@ -207,7 +207,7 @@ class Changes(unittest.TestCase):
 
     def test_every_baseline_is_checked_and_none_is_replaced(self):
         here = self.root / "e2e/tools/compatibility"
-        shutil.copytree(ROOT / "e2e/tools/compatibility", here, ignore=shutil.ignore_patterns("[0-9]*"))
+        shutil.copytree(ROOT / "e2e/tools/compatibility", here, ignore=shutil.ignore_patterns("[0-9]*", "revision-*"))
         (self.root / ".tools").symlink_to(ROOT / ".tools")
         (self.root / "target").symlink_to(sql.program(ROOT).parents[1])
         (here / "harmless.txt").write_text("")
@@ -231,8 +231,17 @@ class Changes(unittest.TestCase):
         shutil.rmtree(here / "0.9.0")
         run(1, "match no change")
 
-        # A deliberate break needs its step in the changelog.
+        # A revision can be final before a release has it.
         (here / "harmless.txt").write_text("")
+        migration = (here / "1.0.0/postgresql.sql").read_text()
+        revision = here / f"revision-{sql.revision(migration.encode())}"
+        revision.mkdir()
+        (revision / "postgresql.sql").write_text(migration.replace("RETURNS boolean", "RETURNS text", 1))
+        run(1, f"since {revision.name}: SQL for PostgreSQL: changed without a revision above")
+        (revision / "postgresql.sql").write_text(migration)
+        run(0, f"no breaking changes since 1.0.0, {revision.name}")
+
+        # A deliberate break needs its step in the changelog.
         (self.root / CHANGELOG).write_text("- The alert Old is gone. Silence New instead.\n")
         (here / "breaks.txt").write_text("alert Old: removed => Silence New instead.\n")
         run(1, "breaks.txt, because they match no change")
