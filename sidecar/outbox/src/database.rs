@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::erase::{ErasureState, KeyedRow, Part, Removal};
 use self::errors::unexpected;
-use self::group::{Answers, Group, Queue, Request};
+use self::group::{Answers, Group, Queue, Request, limit_for_eraser};
 use self::quote::{array, literal, marks, nullable};
 pub(crate) use self::reply::{PolledStream, original_is_sending};
 use self::reply::{Reply, flag, optional, parse_poll, parse_row, read_meter, required};
@@ -73,6 +73,8 @@ pub(crate) struct Database {
     expiry_requests: Queue<Expire>,
     last_batch_at: parking_lot::Mutex<Option<Instant>>,
     last_flush_at: parking_lot::Mutex<Option<Instant>>,
+    /// When an eraser will next need the connection, or has last needed it.
+    eraser_expected_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 /// One stream's chain of batches, and the stream to which the batches are sent.
@@ -117,6 +119,7 @@ impl Database {
             expiry_requests: Queue::default(),
             last_batch_at: None.into(),
             last_flush_at: None.into(),
+            eraser_expected_at: None.into(),
         }
     }
 
@@ -137,6 +140,11 @@ impl Database {
     /// Keeps the waits for rows short for a while.
     pub(crate) fn expect_flushes(&self) {
         *self.last_flush_at.lock() = Some(Instant::now());
+    }
+
+    /// Ends the waits for rows in time for an eraser's call that follows after `delay`.
+    pub(crate) fn expect_eraser(&self, delay: Duration) {
+        *self.eraser_expected_at.lock() = Some(Instant::now() + delay);
     }
 
     fn quiet_time(&self) -> Duration {
@@ -447,6 +455,9 @@ impl Database {
             let mut group = queue.take(may_wait(), self.quiet_time());
             if (self.last_flush_at.lock()).is_some_and(|it| it.elapsed() < FLUSHING_TIME) {
                 group.wait = group.wait.min(FLUSHING_WAIT_MAX);
+            }
+            if let Some(expected_at) = *self.eraser_expected_at.lock() {
+                group.wait = limit_for_eraser(group.wait, expected_at, Instant::now());
             }
             match self.call_group(&mut session, &group).await {
                 // The server has refused the call. One stream may be the cause, and must not stop the others.

@@ -326,6 +326,8 @@ impl<'a> Sender<'a> {
         let Position::At(cursor) = self.target.position_to_send(route).await? else {
             return Ok(TurnOutcome::Paused);
         };
+        // The eraser must not wait for the end of this round, which may wait for rows.
+        self.inform_eraser();
         let mut round = Round::new(started_at >= self.search_due_at);
         let mut action = round.step(Event::Cursor(cursor));
         let cursor_name = cursor_name(&polled.database_id);
@@ -405,6 +407,13 @@ impl<'a> Sender<'a> {
             self.take_over();
         }
         result.map(TurnOutcome::Round)
+    }
+
+    /// Passes the last listing of the cursors to the eraser.
+    fn inform_eraser(&self) {
+        if let Some(sighting) = self.target.sighting() {
+            self.eraser.observe(sighting, self.target.recent_history());
+        }
     }
 
     fn role(&self) -> Role {
@@ -595,9 +604,7 @@ impl<'a> Sender<'a> {
                 | TurnOutcome::Round(Outcome::Overtaken),
             ) => (self.logged_state, Activity::Ready),
         };
-        if let Some(sighting) = self.target.sighting() {
-            self.eraser.observe(sighting, self.target.recent_history());
-        }
+        self.inform_eraser();
         if let Some(cursor) = cursor {
             self.poller.set_cursor(cursor);
             self.last_cursor = Some(cursor.to_owned());

@@ -1,6 +1,7 @@
 //! The calls in `erase.sql`. Each leaves half of the pusher's budget to the polls and the rounds.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use pyramid_protocol::pb::v1::{Header, Record};
@@ -178,9 +179,10 @@ impl Database {
         row_count: usize,
     ) -> Result<Reply, Problem> {
         let delay = self.budget.lock().spare_delay(Instant::now());
+        self.expect_eraser(delay);
         sleep(delay).await;
-        self.expect_flushes();
         let reply = self.call(function, arguments).await?;
+        self.expect_eraser(Duration::ZERO);
         let work = Work {
             rows: row_count.max(reply.rows.len()),
             ..Work::default()

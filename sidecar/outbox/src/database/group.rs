@@ -30,6 +30,13 @@ const STEP_MAX: Duration = Duration::from_millis(5);
 /// A check takes longer with each stream, so the step is at least this long for each.
 const STEP_PER_STREAM: Duration = Duration::from_micros(125);
 
+/// Shortens a wait for rows, so that the connection is free when the eraser is expected. While the eraser
+/// stays away, the waits double. Short waits cost budget, which the eraser's own calls would then lack.
+pub(super) fn limit_for_eraser(wait: Duration, expected_at: Instant, now: Instant) -> Duration {
+    let distance = expected_at.max(now) - expected_at.min(now);
+    wait.min(distance.max(WAIT_MIN))
+}
+
 /// A request about one stream.
 pub(super) trait Request: Sized + Send + Sync {
     type Answer: Send;
@@ -293,5 +300,21 @@ mod tests {
         assert_eq!(call(&queue, &[0], true).0, "bc");
         assert_eq!(call(&queue, &[0], true).0, "c");
         assert_eq!(call(&queue, &[0], true).0, "a");
+    }
+
+    #[test]
+    fn eraser_causes_only_a_few_short_waits() {
+        let millis = Duration::from_millis;
+        let start = Instant::now();
+        let expected_at = start + millis(130);
+        let mut now = start;
+        let waits = [(); 10].map(|()| {
+            let wait = limit_for_eraser(WAIT_MAX, expected_at, now);
+            now += wait;
+            wait
+        });
+        assert_eq!(waits, [100, 30, 2, 2, 4, 8, 16, 32, 64, 100].map(millis));
+        let no_wait = limit_for_eraser(Duration::ZERO, expected_at, start);
+        assert_eq!(no_wait, Duration::ZERO);
     }
 }

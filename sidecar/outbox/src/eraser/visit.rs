@@ -124,6 +124,7 @@ impl<'a> Visit<'a> {
             let database = &self.shared.database;
             let name = format!("{:016x}", self.shared.instance);
             let old = self.claimed_at.map(|_| name.as_str());
+            database.expect_eraser(Duration::ZERO);
             database.claim(&[self.stream], Some(&name), old).await?;
             if old.is_none() {
                 database.set_role(Role::Sender);
