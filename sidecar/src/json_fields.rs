@@ -17,12 +17,12 @@ pub(crate) fn parse_record(json: &[u8]) -> Result<JsonRecord, String> {
     // Serde would also accept an array of the fields.
     if json.len() <= UNCOUNTED_BYTES_MAX
         && json.starts_with(b"{")
-        && let Ok(record) = serde_json::from_slice(json)
+        && let Ok(record) = JsonRecord::from_json(json)
     {
         return Ok(record);
     }
     check_field_count(json)?;
-    serde_json::from_slice(json).map_err(|error| error.to_string())
+    JsonRecord::from_json(json).map_err(|error| error.to_string())
 }
 
 /// Refuses an object with far more attributes or headers than a record can have, before they take

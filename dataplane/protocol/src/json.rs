@@ -7,15 +7,16 @@
 //! Text is written as `value`, and anything else as `value_base64`. A key is written as `key` if
 //! that text can name no other key, and otherwise as `key_encoded`, in the [spelling](crate::key)
 //! of flags. `docs/reference/http-conventions.md` describes the form.
+//!
+//! Records are written and parsed with `jiter`. Most values are JSON themselves, and `serde_json`
+//! takes up to three times as long for text with so many quotes.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de};
-use serde_json::ser::Formatter;
 use serde_json::{Map, Value};
 
 use crate::pb::v1 as pb;
@@ -175,7 +176,7 @@ impl From<JsonOmitted> for pb::Omitted {
 pub enum Error {
     /// The text is not JSON, or has other fields than a record.
     #[error("{0}")]
-    Syntax(#[from] serde_json::Error),
+    Syntax(String),
     /// A record or a header has no value, or two.
     #[error("expected exactly one of `value` and `value_base64`")]
     Value,
@@ -266,7 +267,16 @@ impl JsonRecord {
     ///
     /// Returns [`Error::Syntax`], or an error of [`Self::into_record`].
     pub fn parse(json: &[u8]) -> Result<pb::Record, Error> {
-        serde_json::from_slice::<Self>(json)?.into_record()
+        Self::from_json(json)?.into_record()
+    }
+
+    /// Parses the members of a record, without decoding them.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Syntax`].
+    pub fn from_json(json: &[u8]) -> Result<Self, Error> {
+        jiter::serde::from_slice(json).map_err(|error| Error::Syntax(error.description(json)))
     }
 
     /// Returns the key, the value and the headers. Their limits are not checked.
@@ -406,9 +416,11 @@ impl TryFrom<JsonPush> for pb::PushRequest {
 /// Returns the text or the Base64. Text is UTF-8 without bytes below 0x20 other than tabs and line
 /// ends. It therefore fits a text column of any database, and at most doubles in size as JSON.
 fn encode_value(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    let is_plain = |byte: &u8| *byte >= b' ' || b"\t\n\r".contains(byte);
+    let is_plain = |byte: u8| (byte >= b' ') | (byte == b'\t') | (byte == b'\n') | (byte == b'\r');
+    // Without branches, the compiler checks many bytes at once.
+    let is_all_plain = || bytes.iter().fold(true, |all, byte| all & is_plain(*byte));
     match str::from_utf8(bytes) {
-        Ok(text) if bytes.iter().all(is_plain) => (Some(text.to_owned()), None),
+        Ok(text) if is_all_plain() => (Some(text.to_owned()), None),
         Ok(_) | Err(_) => (None, Some(BASE64.encode(bytes))),
     }
 }
@@ -429,42 +441,41 @@ pub fn decode_value(text: Option<String>, base64: Option<String>) -> Result<Byte
     }
 }
 
-/// Adds `value` to `line` as JSON that no line reader splits. It adds no line break.
+/// Adds `value` to `json`.
 ///
 /// # Errors
 ///
 /// Fails if `value` has no JSON form.
-pub fn write_line(line: &mut Vec<u8>, value: &impl Serialize) -> serde_json::Result<()> {
-    value.serialize(&mut serde_json::Serializer::with_formatter(
-        line,
-        LineFormatter,
-    ))
+pub fn write(json: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Error> {
+    jiter::serde::write_to_vec(json, value).map_err(|error| Error::Syntax(error.to_string()))
 }
 
-/// The line breaks of Unicode that JSON allows in a string. Python, for one, splits lines at them.
-const LINE_BREAKS: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
+/// The line breaks of Unicode that JSON allows in a string, with their escapes. Python, for one, splits
+/// lines at them.
+const LINE_BREAKS: [(char, &str); 3] = [
+    ('\u{85}', r"\u0085"),
+    ('\u{2028}', r"\u2028"),
+    ('\u{2029}', r"\u2029"),
+];
 
-/// Writes compact JSON, and escapes [`LINE_BREAKS`].
-struct LineFormatter;
-
-impl Formatter for LineFormatter {
-    fn write_string_fragment<W>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()>
-    where
-        W: ?Sized + io::Write,
-    {
-        if fragment.is_ascii() {
-            return writer.write_all(fragment.as_bytes());
-        }
-        for part in fragment.split_inclusive(LINE_BREAKS) {
-            match part.strip_suffix(LINE_BREAKS).zip(part.chars().next_back()) {
-                Some((text, line_break)) => {
-                    write!(writer, "{text}\\u{:04x}", u32::from(line_break))?;
-                }
-                None => writer.write_all(part.as_bytes())?,
-            }
-        }
-        Ok(())
+/// Adds `value` to `line` as JSON that no line reader splits. It adds no line break.
+///
+/// # Errors
+///
+/// Fails like [`write()`].
+pub fn write_line(line: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Error> {
+    let start = line.len();
+    write(line, value)?;
+    if line.get(start..).is_some_and(<[u8]>::is_ascii) {
+        return Ok(());
     }
+    let mut json = String::from_utf8(line.split_off(start))
+        .map_err(|error| Error::Syntax(error.to_string()))?;
+    for (line_break, escape) in LINE_BREAKS {
+        json = json.replace(line_break, escape);
+    }
+    line.extend_from_slice(json.as_bytes());
+    Ok(())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
-use pyramid_protocol::json::JsonRecord;
+use pyramid_protocol::json::{self, JsonRecord};
 use pyramid_protocol::key::percent_decode;
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::{Batch, Offset, Position, PositionToken};
@@ -135,7 +135,7 @@ pub(super) fn events_of<'a>(
 pub(super) fn batch_request(events: &[Event<'_>]) -> Result<EventRequest, Error> {
     let mut body = Vec::new();
     for event in events {
-        serde_json::to_writer(&mut body, &event.line()).map_err(|_| Error::Corrupt)?;
+        json::write(&mut body, &event.line()).map_err(|_| Error::Corrupt)?;
         body.push(b'\n');
     }
     let content_type = HeaderValue::from_static("application/x-ndjson");

@@ -20,7 +20,7 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pyramid_protocol::PositionToken;
-use pyramid_protocol::json::{JsonPush, TICKET_HEADER, VERSION, VERSION_HEADER};
+use pyramid_protocol::json::{self, JsonPush, TICKET_HEADER, VERSION, VERSION_HEADER};
 use pyramid_protocol::pb::v1 as pb;
 use pyramid_protocol::pb::v1::push_response::Result as PushResult;
 use pyramid_runtime::net::{Connect, Connection};
@@ -121,7 +121,7 @@ pub(super) fn encode(request: &pb::PushRequest) -> Result<Bytes, Error> {
     let push = JsonPush::try_from(request).map_err(|_| Error::Corrupt)?;
     // This leaves room for Base64 or for escapes, so that a large body is rarely moved as it grows.
     let mut body = Vec::with_capacity(prost::Message::encoded_len(request) * 3 / 2);
-    serde_json::to_writer(&mut body, &push).map_err(|_| Error::Corrupt)?;
+    json::write(&mut body, &push).map_err(|_| Error::Corrupt)?;
     Ok(body.into())
 }
 
