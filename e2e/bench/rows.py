@@ -42,13 +42,12 @@ CEILING_MEGABYTES_PER_SECOND, CEILING_SECONDS, CEILING_SKIPPED_SECONDS = 400, 45
 SAMPLE_SECONDS = 0.5
 TRAFFIC_SECONDS = 5
 ARCHIVED_MEGABYTES_PER_SECOND = (1, 20)
-# The gRPC calls that allow so many appends in flight.
-CALLS = {256: 1, 4_000: 16}
+CALLS = {"one call": 1, "16 calls": 16}
 
 # The names of figures.
 CHUNKS, ARCHIVE, P99_RISE = "chunks", "archive", "p99, relative to alone"
 THROUGH_WRITER, ARCHIVED_DELAY = "bytes from the Writer at {} MB/s", "p50 to the handler at {} MB/s"
-HIGHEST, SATURATED, IDLE = "{:,} in flight: highest rate", "{:,} in flight: rate at full load", "{:,} in flight: idle CPU at full load"
+HIGHEST, SATURATED, IDLE = "{}: highest rate", "{}: rate at full load", "{}: idle CPU at full load"
 
 
 @dataclass
@@ -249,11 +248,11 @@ def appends_in_flight(system):
     with system.connect("grpc", 1, LOAD_SECONDS) as client:
         system.check_memory()
         client.warm_up("grpc")
-        for in_flight, calls in CALLS.items():
-            figures[HIGHEST.format(in_flight)] = highest_rate(client, setting={"calls": calls})[RATE]
+        for label, calls in CALLS.items():
+            figures[HIGHEST.format(label)] = highest_rate(client, setting={"calls": calls})[RATE]
             idle, start = machine_seconds("idle"), time.monotonic()
-            figures[SATURATED.format(in_flight)] = client.run(SATURATING | {"calls": calls})[RATE]
-            figures[IDLE.format(in_flight)] = (machine_seconds("idle") - idle) / (time.monotonic() - start) * 100
+            figures[SATURATED.format(label)] = client.run(SATURATING | {"calls": calls})[RATE]
+            figures[IDLE.format(label)] = (machine_seconds("idle") - idle) / (time.monotonic() - start) * 100
     return figures
 
 

@@ -406,6 +406,7 @@ impl AppendSessions {
             .entry(Arc::clone(&upstream.writer))
             .or_insert_with(|| {
                 let options = append::Options {
+                    in_flight_max: limits::CALL_APPENDS_MAX,
                     coalesce: true,
                     ..append::Options::default()
                 };

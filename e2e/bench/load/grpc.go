@@ -23,7 +23,7 @@ const (
 	pushTicket, pushSQLResponse                                = 12, 5
 )
 
-// A call has up to 256 appends in flight, so this many calls allow inFlightMax.
+// A call always has room for 256 appends in flight, so this many calls allow inFlightMax.
 const callsMax = 16
 
 // A fixed window holds the largest push, and saves the pings with which gRPC would size it.

@@ -11,7 +11,7 @@ import (
 	"sync"
 )
 
-// HTTP/1.1 has one append in flight per connection. A pusher allows as many in one gRPC call.
+// HTTP/1.1 has one append in flight per connection.
 const connectionsMax = 256
 
 // openHTTP shares one pool of connections, which it keeps alive.

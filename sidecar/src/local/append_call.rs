@@ -5,24 +5,28 @@
 
 use std::future::ready;
 use std::pin::pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesOrdered};
 use prost::Message as _;
-use pyramid_client::append;
 use pyramid_protocol::bounds::APPEND_REQUEST;
 use pyramid_protocol::pb::v1::append_response::Result as AppendResult;
 use pyramid_protocol::pb::v1::{self as pb, Refusal};
 use pyramid_runtime::Reservation;
 use tokio::sync::mpsc::{self, OwnedPermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::connection::BusyGuard;
-use super::limits::{APPEND_COPIES, STALL_TIMEOUT, too_many_calls};
+use super::limits::{
+    APPEND_COPIES, CALL_APPENDS_MAX, COVERED_RESPONSES, Limits, RESPONSE_BYTES, STALL_TIMEOUT,
+    too_many_calls,
+};
 use super::upload::{self, Upload};
 use super::{AppendSessions, ResponseStream, invalid_argument};
 use crate::application::cursor_request::refuse_relayed_probe;
@@ -38,7 +42,12 @@ pub(super) async fn start(
 ) -> Result<ResponseStream<pb::AppendResponse>, Status> {
     let limits = upload.limits();
     let reservation = limits.admit_append_call().await?;
-    let (sender, responses) = mpsc::channel(append::Options::default().in_flight_max);
+    let (sender, responses) = mpsc::channel(CALL_APPENDS_MAX);
+    let queue = ResponseQueue {
+        sender,
+        covered: Arc::new(Semaphore::new(COVERED_RESPONSES)),
+        limits,
+    };
     let mut call = AppendCall {
         sessions,
         in_flight: FuturesOrdered::new(),
@@ -48,7 +57,7 @@ pub(super) async fn start(
     task.spawn(async move {
         let _busy = busy;
         let mut reservation = reservation;
-        let ended = call.forward(upload, sender, &mut reservation).await;
+        let ended = call.forward(upload, queue, &mut reservation).await;
         // The status says that requests without a response had no effect.
         call.drain().await;
         ended
@@ -60,9 +69,52 @@ pub(super) async fn start(
             .err()
     };
     let failure = stream::once(failure).filter_map(ready).map(Err);
-    Ok(Box::pin(
-        ReceiverStream::new(responses).map(Ok).chain(failure),
-    ))
+    let responses = ReceiverStream::new(responses).map(|(response, _memory)| Ok(response));
+    Ok(Box::pin(responses.chain(failure)))
+}
+
+/// The responses that the client has not taken yet.
+struct ResponseQueue {
+    sender: mpsc::Sender<(pb::AppendResponse, ResponseMemory)>,
+    /// Has a permit for each response that the memory of the call covers.
+    covered: Arc<Semaphore>,
+    limits: Arc<Limits>,
+}
+
+/// The room for one response.
+struct ResponseSlot {
+    place: OwnedPermit<(pb::AppendResponse, ResponseMemory)>,
+    memory: ResponseMemory,
+}
+
+enum ResponseMemory {
+    Covered { _permit: OwnedSemaphorePermit },
+    Borrowed { _reservation: Reservation },
+}
+
+impl ResponseQueue {
+    /// Waits for room, or returns `None` if the client has gone. Beyond its own memory, a call borrows
+    /// what no other client needs. This method is cancel safe.
+    async fn reserve(&self) -> Option<ResponseSlot> {
+        let place = self.sender.clone().reserve_owned().await.ok()?;
+        let is_full = self.covered.available_permits() == 0;
+        let memory =
+            if is_full && let Some(_reservation) = self.limits.try_reserve_spare(RESPONSE_BYTES) {
+                ResponseMemory::Borrowed { _reservation }
+            } else {
+                let _permit = Arc::clone(&self.covered).acquire_owned().await.ok()?;
+                ResponseMemory::Covered { _permit }
+            };
+        Some(ResponseSlot { place, memory })
+    }
+}
+
+impl ResponseSlot {
+    fn send(self, result: Result<pb::Appended, Refusal>) {
+        let result = Some(result.map_or_else(AppendResult::Refused, AppendResult::Appended));
+        self.place
+            .send((pb::AppendResponse { result }, self.memory));
+    }
 }
 
 struct AppendCall {
@@ -76,7 +128,7 @@ struct AppendCall {
 struct CompletedAppend {
     stream: String,
     result: Result<pb::Appended, Refusal>,
-    slot: OwnedPermit<pb::AppendResponse>,
+    slot: ResponseSlot,
     reservation: Reservation,
 }
 
@@ -86,7 +138,7 @@ impl AppendCall {
     async fn forward(
         &mut self,
         mut upload: Upload,
-        responses: mpsc::Sender<pb::AppendResponse>,
+        responses: ResponseQueue,
         call_reservation: &mut Reservation,
     ) -> Result<(), Status> {
         loop {
@@ -98,12 +150,7 @@ impl AppendCall {
                 self.drain().await;
                 self.close_sessions();
             }
-            let client = async {
-                (
-                    responses.clone().reserve_owned().await,
-                    upload.wait_for_data().await,
-                )
-            };
+            let client = async { (responses.reserve().await, upload.wait_for_data().await) };
             let reclaimed = async {
                 self.drain().await;
                 self.settle_during(call_reservation.reclaimed_after(STALL_TIMEOUT))
@@ -114,7 +161,7 @@ impl AppendCall {
                 () = reclaimed => return Err(too_many_calls().into()),
                 next = client => next,
             };
-            let (Ok(slot), true) = (slot, has_data.map_err(Refusal::from)?) else {
+            let (Some(slot), true) = (slot, has_data.map_err(Refusal::from)?) else {
                 return Ok(());
             };
             let received = self.settle_during(upload.receive_message()).await;
@@ -194,10 +241,7 @@ impl AppendCall {
             {
                 self.largest = Some(reservation);
             }
-            let result = result.map_or_else(AppendResult::Refused, AppendResult::Appended);
-            slot.send(pb::AppendResponse {
-                result: Some(result),
-            });
+            slot.send(result);
         }
     }
 

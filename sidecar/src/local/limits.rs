@@ -18,8 +18,13 @@ const CALL_BYTES: usize = 16 << 10;
 /// one by one, and each gets a log entry of its own.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 pub(super) const WINDOW_BYTES: usize = STREAM_WINDOW_BYTES as usize;
+/// The most appends of one call that have no response yet.
+pub(super) const CALL_APPENDS_MAX: usize = 1_024;
+/// The number of unsent responses that the memory of an `Append` call covers, and the size of each.
+pub(super) const COVERED_RESPONSES: usize = 256;
+pub(super) const RESPONSE_BYTES: usize = 256;
 /// What an `Append` call needs in addition: its window, its session and its unsent responses.
-const APPEND_CALL_BYTES: usize = WINDOW_BYTES + (64 << 10);
+const APPEND_CALL_BYTES: usize = WINDOW_BYTES + COVERED_RESPONSES * RESPONSE_BYTES;
 /// The size up to which an append is small.
 const SMALL_APPEND_BYTES_MAX: usize = 64 << 10;
 /// An append exists as a request, as parsed records and as the message to the Writer.

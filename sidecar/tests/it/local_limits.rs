@@ -544,22 +544,47 @@ async fn check_room_for_a_new_call(memory_bytes: usize, calls_max: usize) {
     assert_eq!(next_result(&mut calls[1].1).await, Ok(()));
 }
 
-#[tokio::test(start_paused = true)]
-async fn unread_responses_hold_no_memory_of_appends() {
-    let (writer, _application, pusher) = start().await;
+/// Sends large appends to `b` in a call whose responses are never read. Returns the call, and the number
+/// of appends that were written when it paused.
+async fn append_without_reading(
+    writer: &FakeWriter,
+    pusher: &TestPusher,
+) -> (Streaming<pb::AppendResponse>, usize) {
     let channel = Channel::from_static("http://localhost").initial_stream_window_size(0);
     let address = pusher.local;
     let connector = tower::service_fn(move |_: axum::http::Uri| async move {
         Ok::<_, io::Error>(hyper_util::rt::TokioIo::new(connect(address).await))
     });
     let mut unread = LocalClient::new(channel.connect_with_connector_lazy(connector));
-    let requests = stream::repeat(request("b", &"x".repeat(70_000))).take(1_000);
+    let requests = stream::repeat(request("b", &"x".repeat(70_000))).take(1_500);
     writer.change(|state| state.append_delay = TICK);
-    let _responses = unread.append(requests).await.unwrap();
+    let responses = unread.append(requests).await.unwrap().into_inner();
     sleep(STALL_TIMEOUT * 60).await;
-    let written = writer.values("b").len();
+    (responses, writer.values("b").len())
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_borrows_no_memory_that_other_calls_need() {
+    let writer = FakeWriter::with_streams(&["b"]).await;
+    let mut config = config(&writer, &[]);
+    config.memory_bytes = 16 << 20;
+    let pusher = TestPusher::start_with(&writer, config).await;
+    let mut local = local_client(&pusher);
+    // This limit has room for seven calls.
+    let mut calls = Vec::new();
+    for _ in 0..6 {
+        calls.push(open_append(&mut local).await);
+    }
+    let (_responses, written) = append_without_reading(&writer, &pusher).await;
+    assert!((256..300).contains(&written), "{written}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_responses_hold_no_memory_of_appends() {
+    let (writer, _application, pusher) = start().await;
+    let (_responses, written) = append_without_reading(&writer, &pusher).await;
     assert!(
-        (256..1_000).contains(&written),
+        (1_024..1_500).contains(&written),
         "the call must pause, but wrote {written}"
     );
     // This body needs all the memory for large appends.
