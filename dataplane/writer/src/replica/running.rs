@@ -449,7 +449,7 @@ impl RunningMember {
             member
                 .attachments
                 .clone()
-                .follow_leadership(appender.clone()),
+                .follow_leadership(appender.clone(), Arc::clone(&member.view)),
         );
         self.spawn(member.attachments.clone().run_updates());
         self.spawn(revocation::run(Arc::clone(&member)));

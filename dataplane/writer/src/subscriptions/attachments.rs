@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyramid_protocol::limits::NAME_BYTES_MAX;
@@ -24,6 +25,7 @@ use pyramid_protocol::pb::stored::v1::Subscription;
 use pyramid_protocol::pb::v1::{self as pb, ApplicationHealth};
 use pyramid_runtime::text::truncate;
 use pyramid_state::Ledger;
+use pyramid_state::view::View;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -57,8 +59,16 @@ struct Registry {
     added: Vec<(String, SharedGroup)>,
     /// The number of leases of each attached Pod. A Pod attaches once for each subscription.
     pod_loads: BTreeMap<PodKey, Arc<AtomicUsize>>,
-    /// The term in which this replica is the leader, and the time from which it grants leases.
-    leadership: Option<(u64, Instant)>,
+    leadership: Option<LeaderTerm>,
+}
+
+/// A term in which this replica is the leader.
+#[derive(Clone, Copy)]
+struct LeaderTerm {
+    term: u64,
+    started_at: Instant,
+    /// The time at which the leases of earlier leaders have expired.
+    grants_from: Instant,
 }
 
 /// The reports of present and former pushers, by subscription.
@@ -144,7 +154,7 @@ impl Attachments {
         if let Some(group) = registry.groups.get(subscription) {
             return Arc::clone(group);
         }
-        let grants_from = registry.leadership.map(|(_, from)| from);
+        let grants_from = registry.leadership.map(|it| it.grants_from);
         let group = Arc::new(Mutex::new(Group::new(grants_from, Instant::now())));
         let name = subscription.to_owned();
         registry.groups.insert(name.clone(), Arc::clone(&group));
@@ -188,14 +198,20 @@ impl Attachments {
         }
     }
 
-    /// Sets the term in which this replica is the leader, if any. A change clears all leases.
-    fn set_leader_term(&self, term: Option<u64>) {
+    /// Sets the term in which this replica is the leader, if any. A change clears all leases, and
+    /// none are granted for `delay`.
+    fn set_leader_term(&self, term: Option<u64>, delay: Duration) {
         let mut registry = self.registry.lock();
-        if registry.leadership.map(|(term, _)| term) == term {
+        if registry.leadership.map(|it| it.term) == term {
             return;
         }
-        let grants_from = term.map(|_| Instant::now() + LEASE_DURATION);
-        registry.leadership = term.zip(grants_from);
+        let started_at = Instant::now();
+        registry.leadership = term.map(|term| LeaderTerm {
+            term,
+            started_at,
+            grants_from: started_at + delay,
+        });
+        let grants_from = registry.leadership.map(|it| it.grants_from);
         for group in registry.groups.values() {
             group.lock().change_term(grants_from);
         }
@@ -204,12 +220,19 @@ impl Attachments {
     /// Starts and ends the leases with each term that this replica leads. Never returns.
     ///
     /// If its own lease lapses, the calls end, so nothing is granted or renewed in that time.
-    pub(crate) async fn follow_leadership(self, appender: AppenderHandle) {
+    pub(crate) async fn follow_leadership(self, appender: AppenderHandle, view: Arc<View>) {
         loop {
             let leadership = appender.wait_for_term().await;
-            self.set_leader_term(Some(leadership.term));
+            // All entries of earlier terms are applied. Without a subscription, no pusher has a lease.
+            let may_have_leases = view.read(|state, _| state.subscriptions("").next().is_some());
+            let delay = if may_have_leases {
+                LEASE_DURATION
+            } else {
+                Duration::ZERO
+            };
+            self.set_leader_term(Some(leadership.term), delay);
             leadership.ended.cancelled().await;
-            self.set_leader_term(None);
+            self.set_leader_term(None, Duration::ZERO);
         }
     }
 

@@ -545,10 +545,38 @@ async fn while_reporting<T>(reporting: &mut Pusher, other: impl Future<Output = 
 }
 
 #[tokio::test(start_paused = true)]
-async fn lease_moves_when_its_holder_stops_or_goes_silent() {
-    let machine = Machine::new(&[]);
+async fn leader_waits_only_for_leases_that_can_exist() {
+    let (machine, mut writer) = Machine::bootstrapped(&[]).await;
     let bootstrapped = Instant::now();
-    let mut writer = machine.bootstrap(&[]).await;
+    writer.put_stream("a").await;
+    writer
+        .put_subscription(exclusive_subscription(1, &["a"]))
+        .await
+        .unwrap();
+    attach(&mut writer, "pod-1")
+        .await
+        .wait_for_leases("a")
+        .await;
+    let waited = bootstrapped.elapsed();
+    assert!(waited < LEASE_DURATION / 3, "{waited:?}");
+    writer.stop().await;
+
+    let restarted = Instant::now();
+    let mut writer = machine.start(&[], &[]).await;
+    attach(&mut writer, "pod-2")
+        .await
+        .wait_for_leases("a")
+        .await;
+    assert!(
+        restarted.elapsed() >= LEASE_DURATION,
+        "leases of a previous leader may still be valid"
+    );
+    writer.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_moves_when_its_holder_stops_or_goes_silent() {
+    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
     writer.put_stream("a").await;
     writer
         .put_subscription(exclusive_subscription(1, &["a"]))
@@ -557,10 +585,6 @@ async fn lease_moves_when_its_holder_stops_or_goes_silent() {
     let mut first = attach(&mut writer, "pod-1").await;
     let mut second = attach(&mut writer, "pod-2").await;
     while_reporting(&mut second, first.wait_for_leases("a")).await;
-    assert!(
-        bootstrapped.elapsed() >= LEASE_DURATION,
-        "leases of a previous leader may still be valid"
-    );
     for _ in 0..2 {
         let received = while_reporting(&mut first, second.renew()).await;
         assert_eq!(

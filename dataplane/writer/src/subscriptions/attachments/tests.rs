@@ -45,7 +45,7 @@ impl Leader {
     }
 
     async fn granting(self) -> Self {
-        self.attachments.set_leader_term(Some(1));
+        self.attachments.set_leader_term(Some(1), LEASE_DURATION);
         advance(LEASE_DURATION).await;
         self
     }
@@ -177,7 +177,7 @@ async fn pusher_is_listed_while_it_is_attached() {
 #[tokio::test(start_paused = true)]
 async fn pod_vanishes_unless_it_leaves_or_comes_back() {
     let leader = Leader::new();
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     let attach = |pod: &str| leader.attach(pod);
     let vanished = || {
         leader
@@ -219,7 +219,7 @@ async fn pod_vanishes_unless_it_leaves_or_comes_back() {
 #[tokio::test(start_paused = true)]
 async fn outlived_pod_and_furthest_position_are_remembered() {
     let leader = Leader::new();
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     let attach = |pod: &str, offset: u64| {
         let mut attached = leader.attach(pod);
         let accepted = Some(pb::Position {
@@ -293,7 +293,7 @@ async fn new_leader_grants_no_leases_for_three_seconds() {
     let mut one = leader.attach("1");
     let mut other = leader.attach("2");
     assert_eq!(leased([&mut one]), [[false; 2]]);
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     assert_eq!(leased([&mut one]), [[false; 2]]);
     advance(LEASE_DURATION - Duration::from_millis(1)).await;
     heartbeat([&mut one, &mut other]);
@@ -305,13 +305,13 @@ async fn new_leader_grants_no_leases_for_three_seconds() {
     );
 
     // The same term keeps the leases. A new term or the loss of leadership clears them.
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     assert_eq!(
         leased([&mut one, &mut other]),
         [[true, false], [false, true]]
     );
     for term in [None, Some(2)] {
-        leader.attachments.set_leader_term(term);
+        leader.attachments.set_leader_term(term, LEASE_DURATION);
         assert_eq!(leased([&mut one, &mut other]), [[false; 2]; 2], "{term:?}");
     }
 }
@@ -319,7 +319,7 @@ async fn new_leader_grants_no_leases_for_three_seconds() {
 #[tokio::test(start_paused = true)]
 async fn standby_pushers_are_woken_when_a_lease_is_released() {
     let leader = Leader::new();
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     advance(LEASE_DURATION).await;
     let mut one = leader.attach("1");
     let mut other = leader.attach("2");
@@ -340,7 +340,7 @@ async fn standby_pushers_are_woken_when_a_lease_is_released() {
 #[tokio::test(start_paused = true)]
 async fn disconnected_pusher_keeps_its_leases_until_they_expire() {
     let leader = Leader::new();
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     advance(LEASE_DURATION).await;
     let mut one = leader.attach("1");
     assert_eq!(leased([&mut one]), [[true; 2]]);
@@ -370,7 +370,7 @@ async fn disconnected_pusher_keeps_its_leases_until_they_expire() {
 #[tokio::test(start_paused = true)]
 async fn leaving_exclusive_mode_clears_the_leases() {
     let leader = Leader::new();
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     advance(LEASE_DURATION).await;
     let mut one = leader.attach("1");
     assert_eq!(leased([&mut one]), [[true; 2]]);
@@ -407,7 +407,7 @@ async fn claimed_stream_is_reserved_until_leases_are_granted() {
         ..Default::default()
     };
     let mut other = leader.attach_with(hello);
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     for left in [Duration::ZERO, Duration::ZERO, LEASE_DURATION] {
         advance(LEASE_DURATION / 3).await;
         heartbeat([&mut one, &mut other]);
@@ -423,7 +423,7 @@ async fn claimed_stream_is_reserved_until_leases_are_granted() {
 #[tokio::test(start_paused = true)]
 async fn subscriptions_with_one_stream_spread_over_the_pods() {
     let leader = Leader::of("a", 1);
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     advance(LEASE_DURATION).await;
     // Each pusher is listed with its pod, and with whether it holds the stream.
     let mut all = Vec::new();
@@ -480,7 +480,7 @@ async fn shard_is_claimed_only_with_the_current_number() {
         ..Default::default()
     };
     let mut pusher = leader.attach_with(hello);
-    leader.attachments.set_leader_term(Some(1));
+    leader.attachments.set_leader_term(Some(1), LEASE_DURATION);
     let cursors: Vec<_> = held(&mut pusher).into_iter().map(|it| it.0).collect();
     assert_eq!(cursors, ["a#2/4"]);
 }
