@@ -123,6 +123,7 @@ DECLARE
     new_position CONSTANT text := positions ->> cursor;
     lock_key CONSTANT bigint := hashtextextended(cursor, '@schema@.pyramid_positions'::regclass::bigint);
     may_wait boolean := true;
+    pause_seconds float8 := 0.001;
     ignored text;
 BEGIN
     IF new_position IS NULL THEN
@@ -150,10 +151,16 @@ BEGIN
         IF NOT may_wait OR clock_timestamp() >= wait_until THEN
             RAISE lock_not_available USING MESSAGE = 'another push holds the position of ' || cursor;
         END IF;
-        -- Even a push that may not wait ends an expired holder of the lock, and then tries once more.
-        PERFORM @schema@.pyramid_expire(lock_key);
-        may_wait := @schema@.pyramid_may_wait(lock_key);
-        PERFORM pg_sleep(0.05);
+        IF pause_seconds < 0.01 THEN
+            -- Most holders commit within milliseconds, and reading pg_locks is expensive.
+            pause_seconds := 2 * pause_seconds;
+        ELSE
+            -- Even a push that may not wait ends an expired holder of the lock, and then tries once more.
+            PERFORM @schema@.pyramid_expire(lock_key);
+            may_wait := @schema@.pyramid_may_wait(lock_key);
+            pause_seconds := 0.05;
+        END IF;
+        PERFORM pg_sleep(pause_seconds);
     END LOOP;
 
     -- From here on, pyramid_guard refuses a commit until pyramid_finish.
