@@ -199,6 +199,8 @@ pub struct Timing {
     pub halt_check: Duration,
     /// The minimum time between two such checks within a subscription, across its streams.
     pub check_gap: Duration,
+    /// The interval at which one idle stream of a subscription checks its position ahead of time.
+    pub sample_check: Duration,
     /// How long a unary call to the Writer is retried.
     pub call_timeout: Duration,
     /// How long a graceful stop waits for an in-flight push, and how long the outbox sends after a stop.
@@ -212,6 +214,7 @@ impl Timing {
         idle_check: Duration::from_secs(30),
         halt_check: Duration::from_secs(5),
         check_gap: Duration::from_millis(500),
+        sample_check: Duration::from_secs(2),
         call_timeout: Duration::from_secs(10),
         graceful_stop: Duration::from_secs(25),
     };

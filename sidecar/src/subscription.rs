@@ -174,6 +174,7 @@ impl SubscriptionTask {
             retry_slots,
             push_budget: self.push_budget.clone(),
             checks: CheckSchedule::new(self.timing.check_gap),
+            samples: CheckSchedule::new(self.timing.sample_check),
             store_pacer: StorePacer::default(),
             faults: FaultLog::default(),
             application_health,

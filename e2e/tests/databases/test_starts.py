@@ -145,7 +145,7 @@ class Consumer(TestCase):
         return self.pyramid(*shlex.split(command)[1:], "--reason=repaired", "--yes")
 
     def wake(self):
-        """Makes the pusher check its positions now, instead of within 30 s."""
+        """Makes the pusher check its positions now, instead of at its next turn."""
         self.deploy((self.directory / "app.yaml").read_text())
 
     def trim(self, offset):

@@ -42,6 +42,7 @@ pub(crate) struct WorkerContext {
     pub(crate) retry_slots: Arc<Semaphore>,
     pub(crate) push_budget: PushBudget,
     pub(crate) checks: CheckSchedule,
+    pub(crate) samples: CheckSchedule,
     pub(crate) store_pacer: StorePacer,
     pub(crate) timing: Timing,
     pub(crate) graceful_stop: GracefulStop,

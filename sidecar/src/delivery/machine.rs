@@ -304,6 +304,13 @@ impl Delivery {
         (!is_busy).then(|| self.pushed_at + interval)
     }
 
+    /// Returns from when the stream can be the sample that shows a change of the application's database.
+    pub(super) fn sample_due_at(&self, timing: &Timing) -> Option<Instant> {
+        let is_delivering = matches!(self.phase, Phase::Delivering { .. });
+        (self.handler.has_database && is_delivering && !self.settings.paused)
+            .then(|| self.pushed_at + timing.sample_check)
+    }
+
     /// Requests the periodic check, because it is this stream's turn.
     pub(super) fn request_check(&mut self) {
         self.needs_check.get_or_insert(CheckCause::Periodic);

@@ -4,6 +4,9 @@
 //! stream that is due reserves the next free turn, and therefore waits for at most one turn of
 //! each other stream. A database is lost or restored as a whole, so one mismatch checks all streams
 //! at once.
+//!
+//! For that reason, a sample is enough to notice a replay or a restore soon. A second schedule, with a
+//! shorter idle time and a longer gap, lets one stream after the other be that sample.
 
 use std::sync::Arc;
 use std::time::Duration;

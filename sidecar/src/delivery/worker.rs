@@ -41,8 +41,9 @@ pub(crate) struct StreamWorker {
     reader: Option<ShardReader>,
     /// The stamp of the last read. It outlasts the reader, as a copy of the records can.
     stamp: watch::Sender<Option<ReadStamp>>,
-    /// The stream's turn in the subscription's schedule of position checks.
+    /// The stream's turns in the subscription's schedules of position checks.
     check_turn: Option<Instant>,
+    sample_turn: Option<Instant>,
     settings: watch::Receiver<Arc<StreamSettings>>,
     lease: watch::Receiver<Lease>,
     signals: SignalReceivers,
@@ -100,6 +101,7 @@ impl StreamWorker {
             reader: None,
             stamp,
             check_turn: None,
+            sample_turn: None,
             shared,
             key,
             group,
@@ -283,9 +285,14 @@ impl StreamWorker {
 
     /// Returns when the periodic position check is next considered.
     fn next_check(&mut self, delivery: &Delivery) -> Option<Instant> {
-        let due = delivery.check_due_at(&self.shared.timing)?;
-        let checks = &self.shared.checks;
-        Some(checks.check_at(&mut self.check_turn, due, Instant::now()))
+        let shared = &*self.shared;
+        let now = Instant::now();
+        let due = delivery.check_due_at(&shared.timing)?;
+        let check_at = shared.checks.check_at(&mut self.check_turn, due, now);
+        let Some(due) = delivery.sample_due_at(&shared.timing) else {
+            return Some(check_at);
+        };
+        Some(check_at.min(shared.samples.check_at(&mut self.sample_turn, due, now)))
     }
 }
 

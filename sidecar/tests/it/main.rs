@@ -69,6 +69,7 @@ const TIMING: Timing = Timing {
     idle_check: Duration::from_millis(200),
     halt_check: Duration::from_millis(50),
     check_gap: Duration::ZERO,
+    sample_check: LONG_TIMEOUT,
     call_timeout: DEADLINE,
     graceful_stop: LONG_TIMEOUT,
 };

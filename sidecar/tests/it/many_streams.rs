@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use pyramid_client::fake_writer::{FakeWriter, FakeWriterState};
 use pyramid_protocol::pb::v1::PushState;
-use tokio::time::sleep;
+use pyramid_pusher::config::Timing;
+use tokio::time::{Instant, sleep};
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, span};
 
@@ -60,6 +61,33 @@ async fn idle_streams_take_turns_and_one_mismatch_checks_all() {
             .wait_for_values(stream, &writer.values(stream))
             .await;
     }
+    application.check();
+}
+
+#[tokio::test(start_paused = true)]
+async fn sample_of_the_idle_streams_finds_an_emptied_database() {
+    let writer = writer_with_streams("s").await;
+    let application = FakeApplication::start().await;
+    let mut config = config(&writer, &[("s", &application)]);
+    let interval = Timing::DEFAULT.sample_check;
+    config.timing.idle_check = LONG_TIMEOUT;
+    config.timing.sample_check = interval;
+    let _pusher = TestPusher::start_with(&writer, config).await;
+    wait_for_all(&writer, PushState::Waiting).await;
+    let checks = |state: &ApplicationState| state.position_checks.values().sum::<usize>();
+    let before = application.inspect(checks);
+    sleep(20 * interval).await;
+    let samples = application.inspect(checks) - before;
+    assert!((19..=21).contains(&samples), "{samples}");
+
+    application.change(|state| state.database = Default::default());
+    let emptied = Instant::now();
+    for stream in STREAMS {
+        application
+            .wait_for_values(stream, &writer.values(stream))
+            .await;
+    }
+    assert!(emptied.elapsed() < 2 * interval, "{:?}", emptied.elapsed());
     application.check();
 }
 

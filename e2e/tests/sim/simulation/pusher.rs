@@ -67,6 +67,7 @@ impl SimPusher {
                 idle_check: Duration::from_secs(1),
                 halt_check: Duration::from_millis(500),
                 check_gap: Duration::from_millis(50),
+                sample_check: Duration::from_millis(700),
                 ..Timing::DEFAULT
             },
             rng: StdRng::seed_from_u64(seed),
