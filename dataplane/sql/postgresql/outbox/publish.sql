@@ -129,7 +129,8 @@ DECLARE
 BEGIN
     -- Most records are far below every limit, which is much cheaper to see than whether a record is valid.
     IF (
-        length(value) <= 500000 AND length(key_bytes) <= 1000 AND starts_with(key COLLATE "C", chr(92)) IS NOT TRUE
+        length(value) <= 500000 AND length(key_bytes) <= 1000
+        AND (key_type = 'bytea'::regtype OR starts_with(key COLLATE "C", chr(92)) IS NOT TRUE)
         AND octet_length(stream) BETWEEN 1 AND 500 AND stream COLLATE "C" !~ '[^-./0-9A-Z_a-z]'
     ) IS NOT TRUE THEN
         PERFORM @schema@.pyramid_outbox_refuse_hex('key'::text, key) FROM pg_type WHERE oid = key_type AND typcategory = 'S';
