@@ -174,7 +174,7 @@ impl From<JsonOmitted> for pb::Omitted {
 /// A record or a push cannot be converted.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The text is not JSON, or has other fields than a record.
+    /// The text is not JSON or has other fields than a record, or a value has no JSON form.
     #[error("{0}")]
     Syntax(String),
     /// A record or a header has no value, or two.
@@ -466,15 +466,16 @@ const LINE_BREAKS: [(char, &str); 3] = [
 pub fn write_line(line: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Error> {
     let start = line.len();
     write(line, value)?;
-    if line.get(start..).is_some_and(<[u8]>::is_ascii) {
-        return Ok(());
-    }
-    let mut json = String::from_utf8(line.split_off(start))
-        .map_err(|error| Error::Syntax(error.to_string()))?;
     for (line_break, escape) in LINE_BREAKS {
-        json = json.replace(line_break, escape);
+        let json = line.get(start..).filter(|it| !it.is_ascii());
+        if let Some(Ok(json)) = json.map(str::from_utf8)
+            && json.contains(line_break)
+        {
+            let escaped = json.replace(line_break, escape);
+            line.truncate(start);
+            line.extend_from_slice(escaped.as_bytes());
+        }
     }
-    line.extend_from_slice(json.as_bytes());
     Ok(())
 }
 

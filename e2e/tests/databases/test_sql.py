@@ -201,6 +201,12 @@ class PostgreSQLForm(Form, TestCase):
                 connection.execute("SELECT pyramid_begin(%s)", [ticket("s:a", None, SPLIT)])
             self.assertEqual(limits(), before)
 
+    def wait_for_slots(self, count):
+        """A rival takes its slot only after some short pauses."""
+        taken = """SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND (classid::bigint << 32) + objid::bigint IN (
+            SELECT hashtextextended('pyramid wait slot', slot) FROM generate_series(1, %s::integer) AS slot)"""
+        self.until(f"{count} slots are taken", lambda: self.db.query(taken, [LONG_WAITERS_MAX]) == [(count,)])
+
     def fill_wait_slots(self):
         """Returns old pushes by their cursor, and the rival that waits for each."""
         holders = {f"s:{n}": self.hold(f"s:{n}", None, "7:0:1") for n in range(LONG_WAITERS_MAX)}
@@ -208,7 +214,7 @@ class PostgreSQLForm(Form, TestCase):
         rivals = []
         for cursor in holders:
             rivals.append(self.threads.submit(self.push, cursor, None, {cursor: "7:0:2"}))
-            self.wait_for_waiters(len(rivals))
+            self.wait_for_slots(len(rivals))
         return holders, rivals
 
     def test_wait_slots_limit_the_rivals_of_old_pushes(self):
@@ -220,6 +226,7 @@ class PostgreSQLForm(Form, TestCase):
         self.db.query("SELECT pg_sleep(0.2)")
         rivals.append(self.threads.submit(self.push, "s:1", None, {"s:1": "7:0:2"}))
         self.wait_for_waiters(LONG_WAITERS_MAX)
+        self.wait_for_slots(LONG_WAITERS_MAX)
         for holder in holders.values():
             holder.commit()
         self.assertEqual([rival.result() for rival in rivals], [(False, "7:0:1")] * LONG_WAITERS_MAX)

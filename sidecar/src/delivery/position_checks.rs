@@ -5,7 +5,7 @@
 //! each other stream. A database is lost or restored as a whole, so one mismatch checks all streams
 //! at once.
 //!
-//! For that reason, a sample is enough to notice a replay or a restore soon. A second schedule, with a
+//! For that reason, a sample notices most replays and restores soon. A second schedule, with a
 //! shorter idle time and a longer gap, lets one stream after the other be that sample.
 
 use std::sync::Arc;
@@ -77,6 +77,20 @@ impl CheckSchedule {
             turn
         })
     }
+
+    /// Works like [`Self::check_at`], but takes no turn that is more than `wait_max` away. The turns
+    /// of stopped streams therefore delay the others by no more than that.
+    pub(crate) fn check_within(
+        &self,
+        turn: &mut Option<Instant>,
+        due: Instant,
+        now: Instant,
+        wait_max: Duration,
+    ) -> Option<Instant> {
+        let needs_turn = now >= due && turn.is_none_or(|turn| turn < due);
+        let is_full = needs_turn && *self.next_turn.lock() > now + wait_max;
+        (!is_full).then(|| self.check_at(turn, due, now))
+    }
 }
 
 #[cfg(test)]
@@ -122,6 +136,18 @@ mod tests {
         // A turn that has passed unused cannot be saved for later.
         let due = start + 11 * IDLE;
         assert_eq!(schedule.check_at(&mut turn, due, due), start + 20 * IDLE);
+    }
+
+    #[test]
+    fn turns_that_are_too_far_away_are_not_taken() {
+        let schedule = CheckSchedule::new(GAP);
+        let start = Instant::now();
+        let ask = |turn: &mut Option<Instant>, now| schedule.check_within(turn, start, now, GAP);
+        let mut turns = [None; 3];
+        let granted = turns.each_mut().map(|turn| ask(turn, start));
+        assert_eq!(granted, [Some(start), Some(start + GAP), None]);
+        assert_eq!(ask(&mut turns[1], start), Some(start + GAP));
+        assert_eq!(ask(&mut turns[2], start + GAP), Some(start + 2 * GAP));
     }
 
     #[test]

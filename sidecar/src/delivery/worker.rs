@@ -289,10 +289,11 @@ impl StreamWorker {
         let now = Instant::now();
         let due = delivery.check_due_at(&shared.timing)?;
         let check_at = shared.checks.check_at(&mut self.check_turn, due, now);
-        let Some(due) = delivery.sample_due_at(&shared.timing) else {
-            return Some(check_at);
-        };
-        Some(check_at.min(shared.samples.check_at(&mut self.sample_turn, due, now)))
+        let sample_at = delivery.sample_due_at(&shared.timing).and_then(|due| {
+            let wait_max = shared.timing.idle_check;
+            (shared.samples).check_within(&mut self.sample_turn, due, now, wait_max)
+        });
+        Some(sample_at.map_or(check_at, |it| it.min(check_at)))
     }
 }
 
