@@ -582,6 +582,7 @@ wait_until CONSTANT timestamptz := clock_timestamp() + current_setting('lock_tim
 new_position CONSTANT text := positions ->> cursor;
 lock_key CONSTANT bigint := hashtextextended(cursor, '@@.pyramid_positions'::regclass::bigint);
 may_wait boolean := true;
+pause_seconds float8 := 0.001;
 ignored text;
 BEGIN
 IF new_position IS NULL THEN
@@ -604,9 +605,14 @@ EXIT WHEN pg_try_advisory_xact_lock(lock_key);
 IF NOT may_wait OR clock_timestamp() >= wait_until THEN
 RAISE lock_not_available USING MESSAGE = 'another push holds the position of ' || cursor;
 END IF;
+IF pause_seconds < 0.01 THEN
+pause_seconds := 2 * pause_seconds;
+ELSE
 PERFORM @@.pyramid_expire(lock_key);
 may_wait := @@.pyramid_may_wait(lock_key);
-PERFORM pg_sleep(0.05);
+pause_seconds := 0.05;
+END IF;
+PERFORM pg_sleep(pause_seconds);
 END LOOP;
 ignored := set_config('pyramid.is_unfinished', 'on', true) || set_config('pyramid.requeued_at', '', true);
 IF base IS NULL THEN
@@ -1039,7 +1045,8 @@ key_bytes CONSTANT bytea := coalesce(CASE WHEN key_type = 'bytea'::regtype THEN 
 row_cause text;
 BEGIN
 IF (
-length(value) <= 500000 AND length(key_bytes) <= 1000 AND starts_with(key COLLATE "C", chr(92)) IS NOT TRUE
+length(value) <= 500000 AND length(key_bytes) <= 1000
+AND (key_type = 'bytea'::regtype OR starts_with(key COLLATE "C", chr(92)) IS NOT TRUE)
 AND octet_length(stream) BETWEEN 1 AND 500 AND stream COLLATE "C" !~ '[^-./0-9A-Z_a-z]'
 ) IS NOT TRUE THEN
 PERFORM @@.pyramid_outbox_refuse_hex('key'::text, key) FROM pg_type WHERE oid = key_type AND typcategory = 'S';
