@@ -562,7 +562,7 @@ async fn leader_waits_only_for_leases_that_can_exist() {
     writer.stop().await;
 
     let restarted = Instant::now();
-    let mut writer = machine.start(&[], &[]).await;
+    let mut writer = machine.start(&[]).await;
     attach(&mut writer, "pod-2")
         .await
         .wait_for_leases("a")
