@@ -626,7 +626,7 @@ async fn lease_moves_when_its_holder_stops_or_goes_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn leases_are_balanced_and_follow_the_subscription() {
-    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    let (machine, mut writer) = Machine::bootstrapped(&[]).await;
     for name in ["a", "b", "c"] {
         writer.put_stream(name).await;
     }
@@ -634,6 +634,9 @@ async fn leases_are_balanced_and_follow_the_subscription() {
         .put_subscription(exclusive_subscription(1, &["a", "b", "c"]))
         .await
         .unwrap();
+    // The next leader grants no lease until both pushers have attached.
+    writer.stop().await;
+    let mut writer = machine.start(&[]).await;
     let mut first = attach(&mut writer, "pod-1").await;
     first.renew().await;
     let mut second = attach(&mut writer, "pod-2").await;
@@ -703,11 +706,14 @@ async fn leases_follow_load_and_health_without_expiring() {
 
 #[tokio::test(start_paused = true)]
 async fn new_leader_leaves_a_stream_with_its_holder() {
-    let (_machine, mut writer) = Machine::bootstrapped(&[]).await;
+    let (machine, mut writer) = Machine::bootstrapped(&[]).await;
     writer
         .put_subscription(exclusive_subscription(1, &["a"]))
         .await
         .unwrap();
+    // The next leader grants no lease until both pushers have attached.
+    writer.stop().await;
+    let mut writer = machine.start(&[]).await;
     let mut standby = attach(&mut writer, "pod-1").await;
     standby.renew().await;
     let mut holder = Pusher::new(&mut writer).await;
