@@ -260,7 +260,7 @@ fn lagging_copies_and_earlier_times_leave_no_hole() {
 /// Even seeds share a bucket, and odd ones replicate it.
 #[test]
 fn consumers_are_exact_or_halted_across_regions() {
-    let search = SeedSearch::new(2);
+    let search = SeedSearch::new(4);
     let runs = search.run(|seed| {
         let events = regions(seed)?;
         log_line(&format!("regions, seed {seed}: {events:?}"));
