@@ -135,7 +135,7 @@ pub(super) fn events_of<'a>(
 pub(super) fn batch_request(events: &[Event<'_>]) -> Result<EventRequest, Error> {
     let mut body = Vec::new();
     for event in events {
-        json::write(&mut body, &event.line()).map_err(|_| Error::Corrupt)?;
+        json::write_line(&mut body, &event.line()).map_err(|_| Error::Corrupt)?;
         body.push(b'\n');
     }
     let content_type = HeaderValue::from_static("application/x-ndjson");
@@ -606,14 +606,14 @@ mod tests {
             "ce_specversion: 1.0",
             "ce_type: t",
         ];
-        let events = [event(b"\xff", "a\nb", &[]), event(b"", "", &kafka)];
+        let events = [event(b"\xff", "a\nb\u{2028}", &[]), event(b"", "", &kafka)];
         let body = batch_request(&events).unwrap().body;
         let lines: Vec<_> = str::from_utf8(&body).unwrap().lines().collect();
         assert_eq!(
             lines[0],
             concat!(
                 r#"{"id":"7-2-9","source":"/streams/shop/a%20b","position":"7:2:9","offset":9,"#,
-                r#""time_ms":1700000000007,"key_encoded":"%FF","value":"a\nb","headers":[]}"#
+                r#""time_ms":1700000000007,"key_encoded":"%FF","value":"a\nb\u2028","headers":[]}"#
             )
         );
         assert!(
