@@ -289,6 +289,14 @@ class Rows(Receipts, PooledTest):
         self.until("the outbox is complete", lambda: self.places() == {"outbox": "complete"})
         self.assertEqual(self.db.query("SELECT key, count(*) FROM pyramid_outbox GROUP BY key"), [(b"bob", 2 * 3792)])
 
+    def test_locked_row_makes_the_command_exit_as_incomplete(self):
+        self.start_and_send("tea")
+        with self.db.connect() as connection, connection.transaction():
+            connection.execute("SELECT FROM pyramid_outbox FOR UPDATE")
+            self.assertIn("is pending", self.erase("orders", f"--key={PERSON}", code=4).stderr)
+        self.until("the outbox is complete", lambda: self.places() == {"outbox": "complete"})
+        self.assertEqual(self.db.query("SELECT key FROM pyramid_outbox"), [])
+
     def test_rows_of_trimmed_records_are_matched_by_key(self):
         self.publish("tea")
         self.start_and_send("secret")

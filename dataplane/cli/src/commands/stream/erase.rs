@@ -39,7 +39,7 @@ const NOTHING_ERASED: &str = "nothing was erased";
 /// The longest wait for copies: the time in which a pusher may still start one, and some to finish it.
 const COPY_TIMEOUT: Duration = ERASED_DELIVERY_TIME_MAX.saturating_add(Duration::from_secs(5));
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of streams through which a selected record is followed. Copies in further ones are
 /// reported as later records.
@@ -60,7 +60,7 @@ record with the key and an empty value. Consumers need that event to delete thei
 after a restore from a backup. It is safe to repeat.
 
 The erasure also covers Pyramid's own copies: parked records, and the rows of outboxes. The command
-exits with 4 if such a place needs your attention, and names it. Name the outputs of relays and of
+exits with 4 if such a place may still show them, and names it. Name the outputs of relays and of
 other handlers yourself. The command waits for up to 15 s for outboxes, and for up to 35 s for the
 subscriptions that are just delivering the records.
 
@@ -160,10 +160,7 @@ pub(super) async fn run(
         warn_of_parked_events(target).await?;
     }
     for target in &targets {
-        let pending = target
-            .outboxes
-            .iter()
-            .filter(|it| places::needs_attention(it));
+        let pending = target.outboxes.iter().filter(|it| places::is_pending(it));
         omitted.extend(pending.map(|it| places::describe(&target.name, it)));
     }
     for place in &omitted {
@@ -217,10 +214,7 @@ fn print_result(
         Some(count) => text += &format!("; keeping {}", pluralize(count, "deletion event")),
         None => text += "; keeping any deletion events",
     }
-    let outboxes = target
-        .outboxes
-        .iter()
-        .filter(|it| !places::needs_attention(it));
+    let outboxes = target.outboxes.iter().filter(|it| !places::is_pending(it));
     let lines = [text]
         .into_iter()
         .chain(outboxes.map(|it| places::describe(name, it)));

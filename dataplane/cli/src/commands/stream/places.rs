@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 /// Returns when the last stream of an erasure was complete, once all places are.
 pub(super) fn completed_time_ms(erasure: &pb::Erasure) -> Option<u64> {
-    let is_complete = (erasure.places.iter()).all(|it| it.state() == PlaceState::Complete);
+    let is_complete = !erasure.places.iter().any(is_pending);
     let own = erasure.completed_time_ms.filter(|_| is_complete)?;
     let others = erasure.places.iter().filter_map(|it| it.completed_time_ms);
     Some(others.fold(own, u64::max))
@@ -18,9 +18,8 @@ pub(super) fn is_outbox(place: &pb::ErasurePlace) -> bool {
     matches!(place.place, Some(Place::Outbox(_)))
 }
 
-/// Returns whether a place may stay pending until a person acts.
-pub(super) fn needs_attention(place: &pb::ErasurePlace) -> bool {
-    !matches!(place.state(), PlaceState::Erasing | PlaceState::Complete)
+pub(super) fn is_pending(place: &pb::ErasurePlace) -> bool {
+    place.state() != PlaceState::Complete
 }
 
 pub(super) fn name(place: &pb::ErasurePlace) -> &str {
