@@ -79,8 +79,14 @@ class Waiting(OutboxTest):
     def test_wait_ends_before_the_statement_timeout(self):
         with self.db.connect() as connection:
             connection.execute("SET statement_timeout = '4s'")
-            self.assertEqual(connection.execute("SELECT pyramid_outbox_wait('{orders}', '{t}', 3600000, 5)").fetchone(), ([],))
+            self.assertEqual(connection.execute("SELECT pyramid_outbox_wait('{orders}', '{\"\"}', '{t}', 3600000, 5)").fetchone(), ([],))
             self.assertRaises(psycopg.errors.QueryCanceled, connection.execute, "SELECT pg_sleep(3600)")
+
+    def test_batch_after_the_cursor_ends_the_wait(self):
+        self.start_waiting_pusher()
+        [(start,), (last,)] = self.db.query("SELECT name FROM pyramid_outbox_batches ORDER BY number")
+        wait = "SELECT pyramid_outbox_wait('{orders}', ARRAY[%s], '{t}', %s::integer, 5)"
+        self.assertEqual((self.db.value(wait, [start, 3600000]), self.db.value(wait, [last, 10])), ([1], []))
 
     def test_waits_for_a_lock_or_a_disk_cause_no_pause(self):
         pusher = self.start_waiting_pusher()

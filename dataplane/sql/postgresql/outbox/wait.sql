@@ -1,9 +1,9 @@
 -- The call with which a pusher sends: it waits for rows, forms a batch for each stream that has some, and
 -- returns the records, all in one round trip and one commit.
 
--- Returns the places in `streams` of the streams that have waiting rows, or that may not wait. If there is no
--- such stream, the function checks again every `step_ms`, for up to `wait_ms`.
-CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_wait(streams text[], may_wait boolean[], wait_ms integer, step_ms integer)
+-- Returns the places in `streams` of the streams that have waiting rows, that have a batch after their cursor, as
+-- from a repair, or that may not wait. If there is no such stream, the function checks again every `step_ms`, for up to `wait_ms`.
+CREATE OR REPLACE FUNCTION @schema@.pyramid_outbox_wait(streams text[], cursors text[], may_wait boolean[], wait_ms integer, step_ms integer)
 RETURNS integer[] LANGUAGE plpgsql AS $$
 DECLARE
     ready integer[];
@@ -20,7 +20,8 @@ BEGIN
             ready := ARRAY(
                 SELECT place FROM unnest(streams) WITH ORDINALITY AS listed (name, place)
                 LEFT JOIN LATERAL @schema@.pyramid_outbox_last_batch(listed.name) AS last ON true
-                WHERE NOT may_wait[place] OR EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(listed.name, coalesce(last.id_bound, 0), 1))
+                WHERE NOT may_wait[place] OR cursors[place] NOT IN (last.name, '')
+                    OR EXISTS (SELECT FROM @schema@.pyramid_outbox_waiting(listed.name, coalesce(last.id_bound, 0), 1))
                 ORDER BY place
             );
             EXIT WHEN cardinality(ready) > 0;
@@ -66,7 +67,7 @@ DECLARE
     batch_marks uuid[];
     ignored text;
 BEGIN
-    FOREACH ready IN ARRAY @schema@.pyramid_outbox_wait(streams, may_wait, wait_ms, step_ms) LOOP
+    FOREACH ready IN ARRAY @schema@.pyramid_outbox_wait(streams, cursors, may_wait, wait_ms, step_ms) LOOP
         EXIT WHEN room_bytes < 0;
         ignored := set_config('pyramid.newest_erasure', newest_erasures[ready], true);
         next := @schema@.pyramid_outbox_next_batch(streams[ready], caller_ids[ready]::uuid, targets[ready], epochs[ready]::numeric, cursors[ready]);

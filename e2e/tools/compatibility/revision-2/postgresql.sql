@@ -1286,7 +1286,8 @@ BEGIN
 IF coalesce(current_setting('pyramid.first_page', true), '') = '' THEN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -1889,7 +1890,7 @@ FROM (SELECT *, sum(bytes) OVER () AS total_bytes FROM @@.pyramid_outbox_fields(
 WHERE outbox.total_bytes <= bytes_max ORDER BY outbox.place;
 END $$;
 
-CREATE OR REPLACE FUNCTION @@.pyramid_outbox_wait(streams text[], may_wait boolean[], wait_ms integer, step_ms integer)
+CREATE OR REPLACE FUNCTION @@.pyramid_outbox_wait(streams text[], cursors text[], may_wait boolean[], wait_ms integer, step_ms integer)
 RETURNS integer[] LANGUAGE plpgsql AS $$
 DECLARE
 ready integer[];
@@ -1905,7 +1906,8 @@ snapshot := pg_current_snapshot()::text;
 ready := ARRAY(
 SELECT place FROM unnest(streams) WITH ORDINALITY AS listed (name, place)
 LEFT JOIN LATERAL @@.pyramid_outbox_last_batch(listed.name) AS last ON true
-WHERE NOT may_wait[place] OR EXISTS (SELECT FROM @@.pyramid_outbox_waiting(listed.name, coalesce(last.id_bound, 0), 1))
+WHERE NOT may_wait[place] OR cursors[place] NOT IN (last.name, '')
+OR EXISTS (SELECT FROM @@.pyramid_outbox_waiting(listed.name, coalesce(last.id_bound, 0), 1))
 ORDER BY place
 );
 EXIT WHEN cardinality(ready) > 0;
@@ -1940,7 +1942,7 @@ next record;
 batch_marks uuid[];
 ignored text;
 BEGIN
-FOREACH ready IN ARRAY @@.pyramid_outbox_wait(streams, may_wait, wait_ms, step_ms) LOOP
+FOREACH ready IN ARRAY @@.pyramid_outbox_wait(streams, cursors, may_wait, wait_ms, step_ms) LOOP
 EXIT WHEN room_bytes < 0;
 ignored := set_config('pyramid.newest_erasure', newest_erasures[ready], true);
 next := @@.pyramid_outbox_next_batch(streams[ready], caller_ids[ready]::uuid, targets[ready], epochs[ready]::numeric, cursors[ready]);
@@ -3330,7 +3332,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_begin(ticket text) RETURNS boolean LANGUAG
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3340,7 +3343,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_finish() RETURNS text LANGUAGE plpgsql AS 
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3350,7 +3354,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_finish(before_offset bigint) RETURNS text 
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3371,7 +3376,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_replay(name text, VARIADIC tables regclass
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3381,7 +3387,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_rename(old_name text, new_name text) RETUR
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3391,7 +3398,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_start(name text) RETURNS void LANGUAGE plp
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3415,7 +3423,8 @@ stream text, key anycompatible DEFAULT NULL::text, value @type@ DEFAULT NULL, he
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3442,7 +3451,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_capture(source regclass, stream text, colu
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3452,7 +3462,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_uncapture(stream text) RETURNS void LANGUA
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3462,7 +3473,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_backfill(stream text) RETURNS void LANGUAG
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3477,7 +3489,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_grant(role text, VARIADIC purposes text[])
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3487,7 +3500,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_outbox_allow(stream_name text, new_target 
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3497,7 +3511,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_outbox_detach() RETURNS bigint LANGUAGE pl
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3507,7 +3522,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_outbox_rename(old_name text, new_name text
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;
@@ -3522,7 +3538,8 @@ CREATE OR REPLACE FUNCTION @@.pyramid_outbox_drop_withheld(reason text) RETURNS 
 BEGIN
 IF pg_catalog.to_regprocedure('@@.pyramid_schema_twins()') IS NULL THEN
 RAISE object_not_in_prerequisite_state USING MESSAGE =
-'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path';
+'Pyramid''s schema @@ was renamed. Apply `pyramid sql postgresql` again, with the new name first on the search_path. '
+OPERATOR(pg_catalog.||) 'If a dump is being loaded instead, retry when that has ended';
 ELSIF @@.pyramid_schema_twins() IS NOT NULL THEN
 PERFORM @@.pyramid_schema_refuse_twin(pg_catalog.current_schemas(false));
 END IF;

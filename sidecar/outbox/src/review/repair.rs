@@ -19,6 +19,7 @@ use crate::stream::{History, get_stream};
 
 /// A repair fails if the pusher sends nothing for this long.
 const STALL_TIME_MAX: Duration = Duration::from_secs(90);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 impl Review<'_> {
     /// Compares the captured table with the records that this outbox has sent.
@@ -172,12 +173,15 @@ impl Review<'_> {
 
 /// Sleeps until the next attempt, or fails after the deadline.
 async fn wait_until(deadline: Instant) -> Result<(), Problem> {
-    if Instant::now() >= deadline {
+    let left = deadline.saturating_duration_since(Instant::now());
+    if left.is_zero() {
         let message = "the outbox is not sending; start its pusher, or first fix the error that \
              `pyramid stream info` shows, and repeat the command";
         return Err(Problem::new(REPAIR_NEEDED, message));
     }
-    sleep(POLL_INTERVAL).await;
+    // A running pusher needs only milliseconds.
+    let waited = STALL_TIME_MAX.saturating_sub(left);
+    sleep((waited / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)).await;
     Ok(())
 }
 
