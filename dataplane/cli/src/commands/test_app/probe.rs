@@ -445,16 +445,26 @@ impl Probe {
             Reply::Accepted(Some(at)) | Reply::WrongOffset(Some(at))
                 if ends.contains(&at.offset) && at == position(at.offset) =>
             {
-                if push.batches.is_empty() {
-                    stream.at = at;
-                } else {
-                    self.record_accepted(stream, at);
-                }
+                self.record_outcome(stream, push, at);
                 Ok(())
             }
             reply @ (Reply::Accepted(_) | Reply::WrongOffset(_)) => {
                 Err(mismatch(what, Reply::Accepted(push.next), reply))
             }
+        }
+    }
+
+    /// Notes that `push`, which has a record at each of its offsets or none at all, took effect up to `at`.
+    pub(super) fn record_outcome(
+        &mut self,
+        stream: &mut TestStream,
+        push: &pb::PushRequest,
+        at: pb::Position,
+    ) {
+        if push.batches.is_empty() {
+            stream.at = at;
+        } else {
+            self.record_accepted(stream, at);
         }
     }
 

@@ -22,8 +22,13 @@ const RACE_RECORDS: u64 = 8;
 /// How long overlapping queries that fail are repeated in search of a proof.
 const OVERLAP_SEARCH_TIME: Duration = Duration::from_secs(20);
 
-/// Sends pushes with the same base, of which at most one may be accepted.
-async fn race(probe: &Probe, what: &str, pushes: &[pb::PushRequest]) -> Result<(), Failure> {
+/// Sends pushes with the same base, of which at most one may be accepted. Returns the position with
+/// which that push was accepted.
+async fn race(
+    probe: &Probe,
+    what: &str,
+    pushes: &[pb::PushRequest],
+) -> Result<Option<pb::Position>, Failure> {
     let results = probe.send_concurrently(pushes).await;
     let accepted: Vec<_> = pushes
         .iter()
@@ -36,11 +41,25 @@ async fn race(probe: &Probe, what: &str, pushes: &[pb::PushRequest]) -> Result<(
             accepted.len()
         )));
     }
-    for (push, at) in accepted {
-        probe
-            .confirm(&format!("one of several {what}"), push, at)
-            .await?;
-    }
+    let Some(&(push, at)) = accepted.first() else {
+        return Ok(None);
+    };
+    let what = format!("one of several {what}");
+    probe.confirm(&what, push, at).await?;
+    Ok(Some(at))
+}
+
+/// Moves `stream` past a racing push. Unless its whole effect is `confirmed`, the push is repeated.
+async fn complete(
+    probe: &mut Probe,
+    stream: &mut TestStream,
+    push: &pb::PushRequest,
+    confirmed: Option<pb::Position>,
+) -> Result<(), Failure> {
+    let Some(end) = confirmed.filter(|it| push.next == Some(*it)) else {
+        return probe.settle(stream, push).await;
+    };
+    probe.record_outcome(stream, push, end);
     Ok(())
 }
 
@@ -105,8 +124,8 @@ async fn race_copies(
     push: &pb::PushRequest,
 ) -> Result<(), Failure> {
     let copies = vec![push.clone(); RIVALS as usize];
-    race(probe, "copies of one push", &copies).await?;
-    probe.settle(stream, push).await
+    let confirmed = race(probe, "copies of one push", &copies).await?;
+    complete(probe, stream, push, confirmed).await
 }
 
 /// Returns a push without records that advances the position by one.
@@ -160,7 +179,7 @@ async fn parallel_shards(
             if let Some(at) = accepted {
                 probe.confirm("a push of one shard", push, at).await?;
             }
-            probe.settle(shard, push).await?;
+            complete(probe, shard, push, accepted).await?;
         }
     }
     Ok(Verdict::Pass)
