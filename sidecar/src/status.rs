@@ -38,6 +38,8 @@ pub(crate) struct PushStatus {
     pub(crate) accepted: Option<Position>,
     /// The position in the application's database from which `accepted` was derived.
     pub(crate) stored: Option<Position>,
+    /// The latest ticket after whose arrival the application has returned its position.
+    pub(crate) checked_ticket: Option<pb::FlushTicket>,
     pub(crate) state: PushState,
     /// A human-readable explanation of the state. It may be empty.
     pub(crate) message: String,
@@ -711,6 +713,7 @@ fn report(
         retry_hash: status.retry_hash,
         parked_records: status.parked_records,
         parked_time_ms: status.parked_time_ms,
+        checked_ticket: status.checked_ticket,
     };
     let Some(stalled_for) = stalled_for else {
         return report;

@@ -446,8 +446,11 @@ class UnderTraffic(Consumer):
         self.append(1)
         self.assert_applied(range(10, 21))
 
-    def test_wait_for_a_record_after_a_replay_covers_the_replay(self):
+    def test_wait_covers_a_replay(self):
         self.start_with(100)
+        self.db.run_script(REPLAY)
+        self.pyramid("sub", "wait", "billing")
+        self.assertEqual(self.numbers(), list(range(100)))
         self.db.run_script(REPLAY)
         self.append(1)
         self.pyramid("sub", "wait", "billing")

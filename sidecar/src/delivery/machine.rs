@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyramid_protocol::origin::Origin;
+use pyramid_protocol::pb::v1::FlushTicket;
 use pyramid_protocol::{Offset, Position, Shard};
 use tokio::time::Instant;
 
@@ -71,6 +72,10 @@ pub(super) struct Delivery {
     follow_up: Option<Action>,
     /// Set if the application's position must be checked before more records are pushed.
     needs_check: Option<CheckCause>,
+    /// The ticket that had arrived before the current request was sent, and whether it still
+    /// needs a check of its own.
+    check_ticket: Option<FlushTicket>,
+    is_ticket_open: bool,
     /// When the last push ended.
     pushed_at: Instant,
     claims: Claims,
@@ -180,6 +185,8 @@ impl Delivery {
             phase: Phase::Locating,
             follow_up: None,
             needs_check: Some(CheckCause::Event),
+            check_ticket: None,
+            is_ticket_open: false,
             pushed_at: inputs.now,
             claims: Claims::default(),
             moves: PendingMoves::default(),
@@ -225,7 +232,7 @@ impl Delivery {
             return Action::Acquire(Slot::Retry);
         }
         self.handle_signals(inputs);
-        match self.phase {
+        let action = match self.phase {
             Phase::Standby | Phase::Locating => self.locate(),
             _ if self.needs_check.is_some() => self.check_position(),
             Phase::Delivering { stored, .. } => self.deliver(stored, inputs),
@@ -233,7 +240,13 @@ impl Delivery {
                 self.review_halt(stored, halt.reason.clone())
             }
             Phase::Halted { .. } => Action::IDLE,
+        };
+        // Any push answers a ticket, so only an idle delivery checks. Tickets thus cannot starve records.
+        if matches!(action, Action::Wait { .. }) && std::mem::take(&mut self.is_ticket_open) {
+            self.needs_check = Some(CheckCause::Event);
+            return self.check_position();
         }
+        action
     }
 
     /// Takes the result of the last action. An action that was interrupted has none.
@@ -440,6 +453,10 @@ impl Delivery {
         }
         if self.signals.mismatches != before.mismatches {
             self.needs_check = Some(CheckCause::Event);
+        }
+        if self.check_ticket != self.settings.check_ticket {
+            self.check_ticket = self.settings.check_ticket;
+            self.is_ticket_open = self.check_ticket.is_some();
         }
         if self.signals.group_progress != before.group_progress {
             self.request_review();

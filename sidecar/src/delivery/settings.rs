@@ -46,6 +46,8 @@ pub(crate) struct StreamSettings {
     pub(crate) parked_records: u64,
     /// Set if the Writer has the positions.
     pub(crate) at_least_once: Option<AtLeastOnce>,
+    /// The Writer's latest request to check the position.
+    pub(crate) check_ticket: Option<pb::FlushTicket>,
 }
 
 /// The settings that only an at-least-once subscription has.
@@ -105,6 +107,7 @@ impl StreamSettings {
                 epoch: assignment.epoch,
                 replay_index: assignment.replay_index,
             }),
+            check_ticket: assignment.check_ticket,
         })
     }
 
@@ -159,7 +162,7 @@ impl StreamSettings {
         self.at_least_once != before.at_least_once
     }
 
-    /// Returns whether the configuration has changed, as opposed to the pusher's own progress.
+    /// Returns whether the configuration has changed, as opposed to the pusher's own progress or a ticket.
     pub(crate) fn is_reconfigured(&self, before: &Self) -> bool {
         // This runs several times per push, nearly always with the same settings.
         if std::ptr::eq(self, before) {
@@ -170,6 +173,7 @@ impl StreamSettings {
             has_had_position: before.has_had_position,
             parked: before.parked,
             parked_records: before.parked_records,
+            check_ticket: before.check_ticket,
             ..self.clone()
         } != *before
     }

@@ -188,6 +188,7 @@ impl StreamWorker {
             // The application may hang on a skipped record for minutes. As after a timeout, the next
             // push detects whether this one was applied.
             Some(offsets) => latest.skips.has_new_skip(&settings.skips, offsets),
+            None if is_idle && latest.check_ticket != settings.check_ticket => true,
             None => is_abortable && latest.is_reconfigured(settings),
         };
         let mut reconfigured = pin!(async { self.settings.wait_for(interrupts).await.is_ok() });

@@ -176,6 +176,45 @@ fn failing_application_is_awaited_until_the_timeout() {
 }
 
 #[test]
+fn wait_after_a_restore_covers_the_lost_records() {
+    let application = Application::start();
+    let dev = application.start_dev(&[]);
+    for shards in ["--shards=2", "--shards=4"] {
+        append(&dev, "tea");
+        wait(&dev);
+        let positions = application.database.lock().unwrap().positions.clone();
+        let record_count = application.record_count();
+        append(&dev, "milk");
+        for _ in 0..3 {
+            wait(&dev);
+            assert_eq!(application.record_count(), record_count + 1);
+            *application.database.lock().unwrap() = Database {
+                positions: positions.clone(),
+                record_count,
+                is_down: false,
+            };
+        }
+        wait(&dev);
+        assert_eq!(application.record_count(), record_count + 1);
+        dev.run(["sub", "scale", "dev-orders", shards, "--yes"])
+            .ok();
+    }
+}
+
+#[test]
+fn application_that_is_down_confirms_no_position() {
+    let application = Application::start();
+    let dev = application.start_dev(&[]);
+    append(&dev, "tea");
+    wait(&dev);
+    application.database.lock().unwrap().is_down = true;
+    assert_eq!(failure(&dev, "dev-orders", "300ms")["result"], "TIMEOUT");
+    *application.database.lock().unwrap() = Database::default();
+    wait(&dev);
+    assert_eq!(application.record_count(), 1);
+}
+
+#[test]
 fn unknown_name_and_missing_stream_are_refused() {
     let dev = DevProcess::start();
     let error = dev.run(["sub", "wait", "typo"]).expect_failure(1);

@@ -50,10 +50,11 @@ pub(super) async fn check(
     let ids = streams.iter().flatten().map(|it| it.id);
     member.outboxes.remove_expired(state);
     let ticket = (member.outboxes).request_flush(leadership.term, request.ticket, ids);
+    member.attachments.request_check(&subscription.name, ticket);
 
     let progress = snapshot.applied_progress(subscription);
     let describe = |stream: &Stream| {
-        let applied = progress.in_stream(stream);
+        let applied = progress.in_stream(stream, ticket);
         // Only a stream that is older than the leader can have pushers that have yet to reconnect. For
         // a new stream, the report of a consumer shows that the pusher of `pyramid dev` has started,
         // which announces its outboxes first.
@@ -76,7 +77,7 @@ pub(super) async fn check(
             flush: flush.into(),
             outbox,
             applied_offset: applied.offset,
-            may_predate_replay: applied.may_predate_replay,
+            is_confirmed: applied.is_confirmed,
             report: applied.worst.report,
             pod: applied.worst.pod,
         }

@@ -2,7 +2,7 @@
 //!
 //! In an Exclusive subscription the Writer polls a pusher by resending its leases, which expire
 //! unless the pusher responds with a report. The assignment is rebuilt only when the configuration
-//! changes.
+//! changes, or when `CheckApplied` asks for the positions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,6 +59,7 @@ struct AttachedPusher {
     configuration: watch::Receiver<u64>,
     /// The value of `configuration` for which the last assignment was computed.
     config_version: u64,
+    check_tickets: watch::Receiver<Option<pb::FlushTicket>>,
     /// The digest of the last [`base_assignment`] that was sent. A copy would cost each Pod the
     /// memory of all streams.
     sent_digest: Option<[u8; 32]>,
@@ -210,8 +211,10 @@ impl AttachCall {
             find_subscription(state, &self.caller, &hello.subscription).cloned()
         })?;
         self.account.mark_authorized();
+        let guard = attachments.attach(hello, self.caller.clone(), &self.account)?;
         self.attached = Some(AttachedPusher {
-            guard: attachments.attach(hello, self.caller.clone(), &self.account)?,
+            check_tickets: guard.check_tickets(),
+            guard,
             declared,
             configuration: view.configuration(),
             config_version: 0,
@@ -254,6 +257,7 @@ async fn wait_for_trigger<'a>(
         tokio::select! {
             biased;
             Ok(()) = pusher.configuration.changed() => {}
+            Ok(()) = pusher.check_tickets.changed() => return (pusher, Trigger::Configuration),
             () = pusher.guard.changed(), if has_leases => return (pusher, Trigger::Leases),
             () = sleep_until_deadline(pusher.resend_at) => return (pusher, Trigger::Leases),
         }
@@ -319,9 +323,11 @@ impl AttachedPusher {
             // The turn comes first, so that permissions and leases are current when they are sent.
             pass_turn_if_large(member, caller, self.assignment_entries(member)).await;
             self.config_version = *self.configuration.borrow_and_update();
+            // The ticket is read first, so that its assignment shows every earlier replay.
+            let check_ticket = *self.check_tickets.borrow_and_update();
             let (declared, index, assignment) = member.view.read(|state, _| {
                 let found = find_subscription(state, caller, &self.declared.name)?;
-                let assignment = base_assignment(state, caller, found);
+                let assignment = base_assignment(state, caller, found, check_ticket);
                 Ok::<_, Refusal>((Arc::clone(found), state.next_index(), assignment))
             })?;
             self.guard.set_object(lag::uid(&declared));
@@ -442,12 +448,13 @@ fn erasure_version(state: &State, caller: &Caller, declared: &stored::Subscripti
         .fold(0, u64::wrapping_add)
 }
 
-/// Returns the part of an assignment that depends only on the configuration. It lists the first
+/// Returns the part of an assignment that does not depend on leases or reports. It lists the first
 /// shard of each stream.
 fn base_assignment(
     state: &State,
     caller: &Caller,
     declared: &stored::Subscription,
+    check_ticket: Option<pb::FlushTicket>,
 ) -> pb::Assignment {
     let readable = |name: &String| readable_stream(state, caller, name);
     let sources: Vec<_> = declared.streams.iter().map(readable).collect();
@@ -488,6 +495,7 @@ fn base_assignment(
         parking: declared.parking.clone().map(Into::into),
         epoch: state.epoch(),
         erasure_version: erasure_version(state, caller, declared),
+        check_ticket,
     }
 }
 

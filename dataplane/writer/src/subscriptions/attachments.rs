@@ -163,6 +163,20 @@ impl Attachments {
         group
     }
 
+    /// Asks the attached pushers of a subscription to check their positions, unless they have a later ticket.
+    pub(crate) fn request_check(&self, subscription: &str, ticket: pb::FlushTicket) {
+        let group = self.registry.lock().groups.get(subscription).cloned();
+        if let Some(group) = group {
+            group.lock().check_ticket.send_if_modified(|latest| {
+                let is_new = !latest.is_some_and(|it| it.covers(ticket));
+                if is_new {
+                    *latest = Some(ticket);
+                }
+                is_new
+            });
+        }
+    }
+
     pub(crate) fn snapshot(&self) -> AttachmentsSnapshot {
         let groups = self.registry.lock().groups.clone();
         let mut snapshot = AttachmentsSnapshot::default();
@@ -315,6 +329,11 @@ impl AttachGuard {
     /// Returns the final reports of the subscription's earlier pushers that are not in the log yet.
     pub(crate) fn final_reports(&self) -> Option<Arc<FinalReports>> {
         self.group.lock().departures.final_reports.clone()
+    }
+
+    /// Subscribes to the tickets of [`Attachments::request_check`].
+    pub(crate) fn check_tickets(&self) -> watch::Receiver<Option<pb::FlushTicket>> {
+        self.group.lock().check_ticket.subscribe()
     }
 
     /// Returns the number of leases of the pusher's Pod in this subscription.

@@ -706,8 +706,8 @@ async fn pushers_and_their_leases_use_the_share_of_their_tenant() {
 
     let (pushers, refused) = shared.attach_until_refused(&streams).await;
     // Calls open below 95% of 1,536 KiB. The connection takes 40 KiB and the leases 215 KiB. Each
-    // pusher needs 14 KiB for its call, and 42 KiB for its reports.
-    assert_eq!(pushers.len(), 22);
+    // pusher needs 14 KiB for its call, and 47 KiB for its reports.
+    assert_eq!(pushers.len(), 21);
     let text = "tenant a has used up its share of the Writer's pool attachments";
     assert!(refused.message.starts_with(text), "{refused:?}");
     shared.use_as_quiet_tenant("tea").await;

@@ -184,8 +184,18 @@ impl Delivery {
                 }
             }
         }
+        self.answer_ticket();
         self.report_position(position, has_moved);
         self.report_caught_up(position, inputs);
+    }
+
+    /// Reports that the position is newer than the ticket, for which `pyramid sub wait` is waiting.
+    fn answer_ticket(&mut self) {
+        self.is_ticket_open = false;
+        if self.progress.checked_ticket != self.check_ticket {
+            self.progress.checked_ticket = self.check_ticket;
+            self.effects.push(Effect::ReportNow);
+        }
     }
 
     /// Handles a position that the application reported without accepting records.

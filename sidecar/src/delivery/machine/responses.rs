@@ -102,6 +102,8 @@ impl Delivery {
                 Some(self.retry_smaller(pushed, RetryCause::Invalid, ACCEPTED_NOTHING, inputs))
             }
             PushAction::Wait(advised) => {
+                // The response has no position.
+                self.is_ticket_open = self.progress.checked_ticket != self.check_ticket;
                 // `NotReady` is unrelated to the records, so the push size stays the same.
                 self.record_failure(pushed, RetryCause::NotReady, "the application is not ready");
                 let delays = &mut self.failures.delays;

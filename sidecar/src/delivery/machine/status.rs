@@ -1,6 +1,6 @@
 //! Derives the status of a delivery from its phase and its [`Progress`].
 
-use pyramid_protocol::pb::v1::PushState;
+use pyramid_protocol::pb::v1::{FlushTicket, PushState};
 use pyramid_protocol::{Offset, Position, Shard};
 
 use super::{Delivery, Phase};
@@ -18,6 +18,7 @@ use crate::status::{ParkedTotal, PushStatus, RetryCause};
 pub(super) struct Progress {
     pub(super) activity: Activity,
     pub(super) accepted: Option<Position>,
+    pub(super) checked_ticket: Option<FlushTicket>,
     pub(super) stream_next: Offset,
     pub(super) unaccepted_time_ms: u64,
     pub(super) push_records: u64,
@@ -61,9 +62,15 @@ impl Delivery {
             failed_push: self.failures.push.clone(),
             accepted: progress.accepted,
             stored: self.stored(),
+            checked_ticket: progress.checked_ticket,
             stream_next: progress.stream_next,
             unaccepted_time_ms: progress.unaccepted_time_ms,
-            push_records: progress.push_records,
+            // Otherwise only a read or a position check can be failing.
+            push_records: if self.failures.push.is_some() || state != PushState::Retrying {
+                progress.push_records
+            } else {
+                0
+            },
             parked_in_a_row: progress.parked_in_a_row,
             retry_hash: progress.retry_hash,
             parked_records: progress.parked.records,

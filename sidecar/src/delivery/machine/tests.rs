@@ -53,6 +53,7 @@ fn incident() -> impl Strategy<Value = Incident> {
         BackUp,
         Restore,
         LatePush,
+        NewTicket,
         ReleaseBuffer,
         RestartPusher,
     ];
@@ -260,6 +261,40 @@ fn idle_stream_notices_a_restore_and_alerts_the_others() {
         model.run_until(|model| model.database.records == [0]);
         assert!(model.effects.contains(&Effect::CheckAll));
     }
+}
+
+#[test]
+fn ticket_is_answered_only_with_a_later_position() {
+    for shard in [Shard::WHOLE, first_of_two()] {
+        let mut model = model_with(shard, &[Good]);
+        model.run_until(is_idle);
+        model.inject(Restore);
+        model.inject(NewTicket);
+        model.inject(Fail(Fault::NotReady));
+        model.run_until(|model| {
+            assert!(!is_idle(model), "the check must not wait for its turn");
+            model.has_answered_ticket()
+        });
+        assert_eq!(model.delivery.status().accepted, Some(at(0, 0)));
+    }
+}
+
+#[test]
+fn tickets_do_not_keep_records_from_being_pushed() {
+    let mut model = model_with(Shard::WHOLE, &[Good; 9]);
+    model.run_until(|model| {
+        model.inject(NewTicket);
+        model.database.records.len() == 9
+    });
+}
+
+#[test]
+fn failed_check_is_no_push_of_records() {
+    let mut model = model_with(Shard::WHOLE, &[Good]);
+    model.run_until(is_idle);
+    model.inject(Fail(Fault::NotReady));
+    model.run_until(is_in(PushState::Retrying));
+    assert_eq!(model.delivery.status().push_records, 0);
 }
 
 #[test]

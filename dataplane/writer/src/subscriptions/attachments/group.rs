@@ -208,6 +208,8 @@ pub(super) struct Group {
     update_at: Instant,
     /// Signals that the next update is earlier than planned.
     pub(super) rescheduled: Arc<Notify>,
+    /// The latest request to check the application's positions.
+    pub(super) check_ticket: watch::Sender<Option<pb::FlushTicket>>,
 }
 
 impl Group {
@@ -226,6 +228,7 @@ impl Group {
             paused_until: now,
             update_at: now,
             rescheduled: Arc::default(),
+            check_ticket: watch::Sender::default(),
         }
     }
 

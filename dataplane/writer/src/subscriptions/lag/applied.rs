@@ -14,8 +14,8 @@ pub(crate) struct AppliedOffset {
     pub(crate) offset: Option<u64>,
     /// Whether attached pushers have reported all positions.
     pub(crate) is_reported: bool,
-    /// Whether `offset` rests on a report that a replay may just have outdated.
-    pub(crate) may_predate_replay: bool,
+    /// Whether all positions are newer than the ticket. An older one may predate a restore or a replay.
+    pub(crate) is_confirmed: bool,
     pub(crate) worst: pb::StreamProgress,
 }
 
@@ -37,18 +37,15 @@ impl<'a> AppliedProgress<'a> {
         count(self.0.pushers.len())
     }
 
-    pub(crate) fn in_stream(&self, stream: &'a Stream) -> AppliedOffset {
+    pub(crate) fn in_stream(&self, stream: &'a Stream, ticket: pb::FlushTicket) -> AppliedOffset {
         let lag = &self.0;
         let subscription = lag.subscription;
-        let state = &lag.snapshot.state;
         let name = stream.name.as_str();
         // In Broadcast mode, the remembered position may be that of another Pod's database.
         let needs_reports = lag.reporters.is_none() && !lag.pushers.is_empty();
-        let was_replayed =
-            subscription.at_least_once && state.replay_index(&subscription.name, name) > 0;
         let mut offset = Some(stream.next.get());
         let mut is_reported = true;
-        let mut may_predate_replay = false;
+        let mut is_confirmed = true;
         let mut worst: Option<Progress<'_>> = None;
         let shards = subscription.shard_count().shards();
         let all = shards.flat_map(|shard| lag.progress(name, Some(stream), shard));
@@ -59,10 +56,13 @@ impl<'a> AppliedProgress<'a> {
             // `None` is the lower one.
             offset = offset.min(reached);
             is_reported &= is_own;
-            if was_replayed && is_own {
-                let stored = state.acknowledged(&subscription.name, name, progress.shard);
-                may_predate_replay |= stored.map(pb::Position::from) != progress.accepted;
-            }
+            is_confirmed &= if is_own {
+                let checked = progress.report.and_then(|it| it.checked_ticket);
+                checked.is_some_and(|it| it.covers(ticket))
+            } else {
+                // Only then does the Writer have the real position.
+                subscription.at_least_once
+            };
             if worst.is_none_or(|it| progress.rank() < it.rank()) {
                 worst = Some(progress);
             }
@@ -70,7 +70,7 @@ impl<'a> AppliedProgress<'a> {
         AppliedOffset {
             offset,
             is_reported,
-            may_predate_replay,
+            is_confirmed,
             worst: worst.map(|it| it.message()).unwrap_or_default(),
         }
     }

@@ -52,6 +52,8 @@ pub(super) enum Incident {
     Restore,
     /// The application handles a push that has timed out.
     LatePush,
+    /// `pyramid sub wait` starts.
+    NewTicket,
     ReleaseBuffer,
     RestartPusher,
     /// The next request to which the fault applies fails.
@@ -375,6 +377,7 @@ impl Model {
                     self.handle(&request, usize::MAX);
                 }
             }
+            Incident::NewTicket => settings.check_ticket.get_or_insert_default().number += 1,
             Incident::ReleaseBuffer => self.delivery.release_buffer(),
             Incident::RestartPusher => {
                 self.delivery = Delivery::new(
@@ -470,7 +473,12 @@ impl Model {
             let status = model.delivery.status();
             status.state == PushState::Waiting
                 && [status.accepted, model.database.position] == [end; 2]
+                && model.has_answered_ticket()
         });
+    }
+
+    pub(super) fn has_answered_ticket(&self) -> bool {
+        self.delivery.status().checked_ticket == self.environment.settings.check_ticket
     }
 
     fn follow(&mut self) {

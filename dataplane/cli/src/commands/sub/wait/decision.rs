@@ -3,7 +3,8 @@
 //!
 //! Each stream has two stages. Its sources must first confirm that the stream has their rows. The end
 //! of the stream then becomes the goal, which later records do not move, and which the subscription must
-//! reach.
+//! reach. A position counts only if the application has returned it during the wait, because its database
+//! may have been restored or replayed just before.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +18,6 @@ use crate::output::pluralize;
 /// Until then, a halt may be one that a retry or a skip has just ended. A pusher reports a change within
 /// 200 ms.
 const HALT_DELAY: Duration = Duration::from_millis(500);
-/// Until then, the position of a shard may be one that a replay has just moved back.
-const REPLAY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Wait {
@@ -55,7 +54,7 @@ pub(super) enum StreamObstacle {
     OutboxPending(pb::OutboxStatus),
     Halted(pb::StreamReport),
     Behind {
-        /// This is `None` if a position is unknown.
+        /// This is `None` if a position is unknown, and 0 if one is not confirmed.
         records: Option<u64>,
         report: pb::StreamReport,
         pod: String,
@@ -97,7 +96,7 @@ impl Wait {
         }
         let mut step = Step::Applied;
         for stream in &response.streams {
-            let Err(cause) = self.check(response, stream, elapsed) else {
+            let Err(cause) = self.check(response, stream) else {
                 continue;
             };
             let is_final = match cause {
@@ -125,7 +124,6 @@ impl Wait {
         &mut self,
         response: &pb::CheckAppliedResponse,
         stream: &pb::AppliedStream,
-        elapsed: Duration,
     ) -> Result<(), StreamObstacle> {
         let end = stream.end.ok_or(StreamObstacle::Missing)?;
         let report = stream.report.clone().unwrap_or_default();
@@ -160,10 +158,8 @@ impl Wait {
         if stream.may_lack_reports {
             return Err(unless_halted(StreamObstacle::NewLeader));
         }
-        let is_current = !stream.may_predate_replay || elapsed >= REPLAY_DELAY;
-        let applied = stream.applied_offset.filter(|_| is_current);
-        match applied.map(|it| goal.offset.saturating_sub(it)) {
-            Some(0) => Ok(()),
+        match (stream.applied_offset).map(|it| goal.offset.saturating_sub(it)) {
+            Some(0) if stream.is_confirmed => Ok(()),
             records => Err(unless_halted(StreamObstacle::Behind {
                 records,
                 report: report.clone(),
@@ -175,7 +171,8 @@ impl Wait {
     }
 }
 
-/// Raises the Writer's positions to those in the `status` of a pusher, if that is the only pusher.
+/// Raises the Writer's positions to those in the `status` of a pusher, if that is the only pusher. The
+/// status must be newer than the response, so that it is confirmed if the response is.
 pub(super) fn advance(
     response: &mut pb::CheckAppliedResponse,
     subscription: &str,
@@ -302,15 +299,16 @@ impl StreamObstacle {
                 has_pusher,
                 is_archived_only,
             } => {
-                let lag = records.map_or_else(
-                    || format!("a position in stream {stream} is unknown"),
-                    |it| {
-                        format!(
-                            "it is {} behind in stream {stream}",
-                            pluralize(it, "record")
-                        )
-                    },
-                );
+                let lag = match *records {
+                    None => format!("a position in stream {stream} is unknown"),
+                    Some(0) => {
+                        format!("the application has not confirmed its position in stream {stream}")
+                    }
+                    Some(count) => {
+                        let records = pluralize(count, "record");
+                        format!("it is {records} behind in stream {stream}")
+                    }
+                };
                 let cause = match report.message.as_str() {
                     _ if !has_pusher => ", and no pusher is attached".to_owned(),
                     "" if *is_archived_only => ", and gets only archived records".to_owned(),
@@ -334,6 +332,7 @@ mod tests {
             end: Some(at(end)),
             flush: flush.into(),
             applied_offset: Some(applied),
+            is_confirmed: true,
             ..Default::default()
         }
     }
@@ -401,21 +400,24 @@ mod tests {
     }
 
     #[test]
-    fn reports_that_a_command_may_have_outdated_count_later() {
-        let mut halted = done(8, 5);
-        (halted.report.get_or_insert_default()).set_state(PushState::HaltedRejected);
-        let replayed = pb::AppliedStream {
-            may_predate_replay: true,
+    fn position_from_before_the_wait_does_not_count() {
+        let restored = pb::AppliedStream {
+            is_confirmed: false,
             ..done(8, 8)
         };
-        for (stream, delay, expected) in [
-            (halted, HALT_DELAY, "HALTED"),
-            (replayed, REPLAY_DELAY, "applied"),
-        ] {
-            let streams = [stream];
-            assert_eq!(results(delay / 2, &streams), ["waiting"]);
-            assert_eq!(results(delay, &streams), [expected]);
-        }
+        assert_eq!(
+            results(Duration::MAX, &[restored, done(8, 3), done(8, 8)]),
+            ["waiting", "waiting", "applied"]
+        );
+    }
+
+    #[test]
+    fn halt_that_a_command_may_have_ended_counts_later() {
+        let mut halted = done(8, 5);
+        (halted.report.get_or_insert_default()).set_state(PushState::HaltedRejected);
+        let streams = [halted];
+        assert_eq!(results(HALT_DELAY / 2, &streams), ["waiting"]);
+        assert_eq!(results(HALT_DELAY, &streams), ["HALTED"]);
     }
 
     #[test]
