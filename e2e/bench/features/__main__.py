@@ -23,7 +23,7 @@ def select(selectors: list[str]) -> list[Case]:
     for selector in selectors:
         found = [it for it in CASES if it.name == selector] or [it for it in CASES if it.matches(selector)]
         if not found:
-            sys.exit(f"no case matches {selector}; --list prints the cases")
+            sys.exit(f"no case matches {selector}; without CASES, BENCH_FLAGS=--list prints all cases")
         selected.update(found)
     return [it for it in CASES if it in selected or not selectors]
 
@@ -41,7 +41,7 @@ def measure(cases: list[Case], options: argparse.Namespace) -> report.Run:
             gc.freeze()
             run.results.append(result)
             outcome = f"FAILED {result.error}" if result.error else ", ".join(f"{it.count:,} in {it.seconds:.3f} s" for it in result.samples)
-            print(f"[{number}/{len(cases)}, {time.monotonic() - start:.1f} s] {case.name}: {outcome}", file=sys.stderr)
+            print(f"[{number}/{len(cases)}, {time.monotonic() - start:.1f} s with the setup] {case.name}: {outcome}", file=sys.stderr)
             if options.json:
                 run.save(options.json)
     return run
@@ -53,8 +53,8 @@ def main() -> None:
     action = parser.add_mutually_exclusive_group(required=True)
     action.add_argument("--programs", type=Path, metavar="DIR", help="measure the `pyramid` in this directory")
     action.add_argument("--load", type=Path, metavar="FILE", help="use a saved run instead")
-    action.add_argument("--list", action="store_true", help="print the group and the name of each case")
     action.add_argument("--check", action="store_true", help="fail if the published table was edited, or has other cases")
+    parser.add_argument("--list", action="store_true", help="only print the group and the name of each case")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the usual and the large sizes; 0 leaves them out")
     parser.add_argument("--runs", type=int, default=1, help="run each size this often, and keep the run with the median time")
     parser.add_argument("--json", type=Path, metavar="FILE", help="save the run")

@@ -23,11 +23,15 @@ class Run:
     results: list[Result]
 
     def save(self, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(asdict(self), indent=1) + "\n")
 
     @staticmethod
     def load(path: Path) -> "Run":
-        run = json.loads(path.read_text())
+        try:
+            run = json.loads(path.read_text())
+        except (OSError, ValueError) as error:
+            raise SystemExit(f"read {path}: {error}") from error
         results = [Result(**it | {"samples": [Sample(**sample) for sample in it["samples"]]}) for it in run["results"]]
         return Run(**run | {"results": results})
 
@@ -70,7 +74,7 @@ def comparison(before: Sequence[Result], after: Sequence[Result]) -> str:
     now = {it.name: (it, gaps) for it, gaps in rank([*after, *(it for it in before if it.name not in names)]) if it.name in names}
     lines = [[old.name, *(f"{left} → {right}" if left else "" for left, right in zip(cells(old, gaps), cells(*now[old.name]), strict=True)),
               describe(now[old.name][1])] for old, gaps in rank(before) if old.name in now]
-    return aligned(["Case", "Gap", "Small, s", "Time, s", "CPU with SQL, s", "MiB", "µs per item", "Gaps that remain"], lines)
+    return aligned(["Case", "Gap", "Small, s", "Time, s", "CPU with SQL, s", "MiB", "µs per item", "Gaps after"], lines)
 
 
 def digest(text: str) -> str:
