@@ -39,7 +39,7 @@ const NOTHING_ERASED: &str = "nothing was erased";
 /// The longest wait for copies: the time in which a pusher may still start one, and some to finish it.
 const COPY_TIMEOUT: Duration = ERASED_DELIVERY_TIME_MAX.saturating_add(Duration::from_secs(5));
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of streams through which a selected record is followed. Copies in further ones are
 /// reported as later records.
