@@ -318,9 +318,13 @@ impl Delivery {
     }
 
     /// Returns from when the stream can be the sample that shows a change of the application's database.
-    pub(super) fn sample_due_at(&self, timing: &Timing) -> Option<Instant> {
+    ///
+    /// The samples of a broadcast grow with its Pods, whose handlers are mostly caches. So they are
+    /// taken only if the handler `uses_tickets`, because `pyramid_replay` can then change its positions.
+    pub(super) fn sample_due_at(&self, timing: &Timing, uses_tickets: bool) -> Option<Instant> {
         let is_delivering = matches!(self.phase, Phase::Delivering { .. });
-        (self.handler.has_database && is_delivering && !self.settings.paused)
+        let is_sampled = self.handler.has_database && (uses_tickets || !self.settings.is_broadcast);
+        (is_sampled && is_delivering && !self.settings.paused)
             .then(|| self.pushed_at + timing.sample_check)
     }
 

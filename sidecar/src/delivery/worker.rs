@@ -290,7 +290,8 @@ impl StreamWorker {
         let now = Instant::now();
         let due = delivery.check_due_at(&shared.timing)?;
         let check_at = shared.checks.check_at(&mut self.check_turn, due, now);
-        let sample_at = delivery.sample_due_at(&shared.timing).and_then(|due| {
+        let sample_due = delivery.sample_due_at(&shared.timing, shared.application.uses_tickets());
+        let sample_at = sample_due.and_then(|due| {
             let wait_max = shared.timing.idle_check;
             (shared.samples).check_within(&mut self.sample_turn, due, now, wait_max)
         });

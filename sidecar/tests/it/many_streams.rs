@@ -64,20 +64,35 @@ async fn idle_streams_take_turns_and_one_mismatch_checks_all() {
     application.check();
 }
 
+const SAMPLE_INTERVAL: Duration = Timing::DEFAULT.sample_check;
+
+/// Starts a pusher, and counts its position checks in 20 idle intervals.
+async fn count_samples(writer: &FakeWriter, application: &FakeApplication) -> (TestPusher, usize) {
+    let mut config = config(writer, &[("s", application)]);
+    config.timing.idle_check = LONG_TIMEOUT;
+    config.timing.sample_check = SAMPLE_INTERVAL;
+    let pusher = TestPusher::start_with(writer, config).await;
+    wait_for_all(writer, PushState::Waiting).await;
+    let checks = |state: &ApplicationState| state.position_checks.values().sum::<usize>();
+    let before = application.inspect(checks);
+    sleep(20 * SAMPLE_INTERVAL).await;
+    (pusher, application.inspect(checks) - before)
+}
+
+#[tokio::test(start_paused = true)]
+async fn broadcast_to_a_handler_without_tickets_takes_no_samples() {
+    let writer = writer_with_streams("s").await;
+    let application = FakeApplication::start().await;
+    let (_pusher, samples) = count_samples(&writer, &application).await;
+    assert_eq!(samples, 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn sample_of_the_idle_streams_finds_an_emptied_database() {
     let writer = writer_with_streams("s").await;
+    writer.lease("s", &STREAMS, 3_600_000);
     let application = FakeApplication::start().await;
-    let mut config = config(&writer, &[("s", &application)]);
-    let interval = Timing::DEFAULT.sample_check;
-    config.timing.idle_check = LONG_TIMEOUT;
-    config.timing.sample_check = interval;
-    let _pusher = TestPusher::start_with(&writer, config).await;
-    wait_for_all(&writer, PushState::Waiting).await;
-    let checks = |state: &ApplicationState| state.position_checks.values().sum::<usize>();
-    let before = application.inspect(checks);
-    sleep(20 * interval).await;
-    let samples = application.inspect(checks) - before;
+    let (_pusher, samples) = count_samples(&writer, &application).await;
     assert!((19..=21).contains(&samples), "{samples}");
 
     application.change(|state| state.database = Default::default());
@@ -87,7 +102,8 @@ async fn sample_of_the_idle_streams_finds_an_emptied_database() {
             .wait_for_values(stream, &writer.values(stream))
             .await;
     }
-    assert!(emptied.elapsed() < 2 * interval, "{:?}", emptied.elapsed());
+    let elapsed = emptied.elapsed();
+    assert!(elapsed < 2 * SAMPLE_INTERVAL, "{elapsed:?}");
     application.check();
 }
 
