@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
 """Publishes a run of `make bench` in the performance page and the page of measurements.
 
-The rows between two databases are kept in databases.json, and all other rows in results.json. A run replaces each
-of these two files whose rows it has measured.
+The figures are kept in the directory `results`. A run replaces each file there whose rows it has measured.
 It replaces the text between each `<!-- bench: NAME -->` and the next `<!-- end -->`.
 """
 
@@ -18,8 +17,10 @@ from comparison import COMMITTED, DELIVERED, MEMORY, RATE, SERVER_CPU
 from rows import BASELINE, GROUPS, OURS, ROWS, RUN_COUNT, RUNS, values_of
 
 ROOT = Path(__file__).resolve().parents[2]
-RESULTS = ROOT / "e2e/bench/results.json"
-DATABASE_RESULTS = ROOT / "e2e/bench/databases.json"
+RESULTS = ROOT / "e2e/bench/results"
+# The groups of rows in each file. A whole run takes hours, so each file can be measured on its own.
+FILES = {"databases": ["databases"], "comparison": ["comparison"], "pods": ["pods"],
+         "writer": ["window", "limits", "traffic", "history"]}
 PAGES = (ROOT / "docs/reference/performance.md", ROOT / "docs/internals/measurements.md")
 CHART = ROOT / "docs/images/performance.svg"
 DATABASE_COLUMNS = {"outbox-grpc": "Pyramid's outbox, gRPC", "outbox-http": "Pyramid's outbox, HTTP",
@@ -84,17 +85,19 @@ def chart(results):
     return plot.grid([panel(ROWS[row], name) for row, name in CHARTED], plot.BARS_WIDTH, plot.BARS_HEIGHT)
 
 
-def machine(results):
-    found = results["machine"]
-    steal = [run["steal"] for row in results["rows"].values() for column, cell in row.items()
-             for run in cell.get(RUNS, [cell]) if column in PUBLISHED and "steal" in run]
-    return (f"Commit {results['commit']} (build profile: {results['profile']}) was measured on {found['cores']} cores "
-            f"({found['cpu']}), with PostgreSQL {found['postgresql']}. Each load of a comparison lasted {results['seconds']:g} s, "
-            "twice as long at 200 records per second, and three times as long for the highest rate between databases. "
-            f"The disk writes {found['disk_megabytes_per_second']:,} MB/s, and syncs in {found['sync_ms']:.2f} ms, or in "
-            f"{found['delayed_sync_ms']:.2f} ms with the delay of the comparison. "
-            f"The steal time, which other virtual machines took, was {median(steal):.1%} of the CPU time in the median row, "
-            f"and {max(steal):.1%} at most.")
+def machines(stored):
+    def line(name, results):
+        found = results["machine"]
+        steal = [run["steal"] for row in results["rows"].values() for column, cell in row.items()
+                 for run in cell.get(RUNS, [cell]) if column in PUBLISHED and "steal" in run]
+        return [", ".join(f"`{it}`" for it in FILES[name]), results["commit"], f"`{results['profile']}`",
+                f"{found['cores']} ({found['cpu']})", found["postgresql"], f"{results['seconds']:g} s",
+                f"{found['disk_megabytes_per_second']:,} MB/s", f"{found['sync_ms']:.2f} and {found['delayed_sync_ms']:.2f} ms",
+                f"{median(steal):.1%} and {max(steal):.1%}"]
+
+    titles = ["Groups of rows", "Commit", "Build profile", "Cores", "PostgreSQL", "Load", "Disk writes",
+              "Sync, without and with the delay", "Steal time, in the median and the worst row"]
+    return markdown(titles, (line(*it) for it in stored.items()))
 
 
 def warm_up(results):
@@ -111,17 +114,17 @@ def lacks_runs(results, row):
     return row.combine and any(len(it.get(RUNS, ())) < RUN_COUNT for it in cells)
 
 
-def files(databases, others):
-    """Returns the published files by path."""
-    results = {key: databases[key] | others[key] for key in ("rows", "warm_up")}
+def files(stored):
+    """Returns the published files by path. `stored` has the results for each of FILES."""
+    results = {key: {name: it for part in stored.values() for name, it in part[key].items()} for key in ("rows", "warm_up")}
     parts = {group: table(results, rows, PUBLISHED) for group, rows in GROUPS.items()}
-    parts |= {"summary": summary(results), "databases-machine": machine(databases), "machine": machine(others), "warm-up": warm_up(results)}
+    parts |= {"summary": summary(results), "machines": machines(stored), "warm-up": warm_up(results)}
     pages = {path: re.sub(r"(?s)(<!-- bench: (\S+) -->).*?(<!-- end -->)", lambda it: f"{it[1]}\n\n{parts.pop(it[2])}\n\n{it[3]}",
                           path.read_text(encoding="utf-8")) for path in PAGES}
     if parts:
         sys.exit(f"no page has a place for {' and '.join(parts)}; add `<!-- bench: NAME -->` and `<!-- end -->` to {PAGES[-1]}")
-    stored = {DATABASE_RESULTS: databases, RESULTS: others}
-    return pages | {CHART: chart(results)} | {path: json.dumps(it, indent=1, ensure_ascii=False) + "\n" for path, it in stored.items()}
+    texts = {RESULTS / f"{name}.json": json.dumps(it, indent=1, ensure_ascii=False) + "\n" for name, it in stored.items()}
+    return pages | {CHART: chart(results)} | texts
 
 
 def read(path):
@@ -153,10 +156,9 @@ def main():
     parser.add_argument("results", type=Path, nargs="?", metavar="RESULTS", help="the file that `measure.py --json` wrote")
     parser.add_argument("--check", action="store_true", help="change nothing, and fail if a published file differs")
     arguments = parser.parse_args()
-    names = [row.name for row in GROUPS["databases"]]
-    databases = latest(DATABASE_RESULTS, arguments.results, names)
-    others = latest(RESULTS, arguments.results, [it for it in ROWS if it not in names])
-    for path, content in files(databases, others).items():
+    stored = {name: latest(RESULTS / f"{name}.json", arguments.results, [row.name for it in groups for row in GROUPS[it]])
+              for name, groups in FILES.items()}
+    for path, content in files(stored).items():
         if not arguments.check:
             path.write_text(content, encoding="utf-8")
         elif not path.exists() or path.read_text(encoding="utf-8") != content:
