@@ -15,7 +15,9 @@ use super::extents::Extents;
 use super::outcome::{ControlOutcome, ControlRefusal, StateChange};
 use super::producers::{IDENTITY_BYTES_MAX, InitProducerArgs};
 use super::skips::check_skips_and_parking;
-use super::stream::{DIGEST_LEN, FIRST_DIGEST, FIRST_REVISION, Stream, WRAPPED_KEY_LEN};
+use super::stream::{
+    DIGEST_LEN, DeletingStream, FIRST_DIGEST, FIRST_REVISION, Stream, WRAPPED_KEY_LEN,
+};
 use super::subscriptions::check_shards;
 
 /// The length of a key in bytes.
@@ -742,8 +744,13 @@ impl State {
     #[must_use]
     pub fn needs_older_kek(&self) -> bool {
         let mut deleting = self.streams.all_deleting();
-        deleting.any(|(_, it)| it.had_uploads && it.index <= self.keys_changed_index)
-            || !self.is_rotated()
+        deleting.any(|(_, it)| self.keeps_older_kek(it)) || !self.is_rotated()
+    }
+
+    /// Returns whether the objects of a deleted stream may need an older KEK.
+    #[must_use]
+    pub fn keeps_older_kek(&self, deleting: &DeletingStream) -> bool {
+        deleting.had_uploads && deleting.index <= self.keys_changed_index
     }
 
     /// An older KEK may have been removed from the key file since the command was proposed.

@@ -25,12 +25,17 @@ impl State {
         self.streams.erasing()
     }
 
-    /// Returns the log index up to which no copy of the log may remain, if a pass waits for that.
+    /// Returns the log index up to which no copy of the log may remain, if a pass or a deleted stream
+    /// waits for that.
     #[must_use]
     pub fn scrub_index(&self) -> Option<u64> {
-        self.erasing_streams()
-            .filter_map(|it| Some(it.erasures.as_ref()?.scanned.first()?.scanned_index))
-            .max()
+        let passes = self
+            .erasing_streams()
+            .filter_map(|it| Some(it.erasures.as_ref()?.scanned.first()?.scanned_index));
+        let deletions = self
+            .all_deleting()
+            .filter_map(|(_, it)| it.had_records().then_some(it.index));
+        passes.chain(deletions).max()
     }
 
     /// Requests the erasures of `other` for the records that both histories are known to share.

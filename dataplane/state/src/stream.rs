@@ -212,7 +212,7 @@ const SHARDS: u32 = 256;
 #[derive(Debug, Default)]
 pub struct StreamScan(u8);
 
-/// A deleted stream that may still have objects in the object store.
+/// A deleted stream that may still be in the object store or on a volume.
 ///
 /// State no longer has its chunks, so no new reader gets their locations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

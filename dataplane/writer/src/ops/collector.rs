@@ -491,7 +491,7 @@ impl StateSample {
             "sealed_chunks" = Some(self.open_seals),
                 "Number of sealed chunks that are waiting to be shipped";
             "streams_deleting" = Some(self.streams_deleting),
-                "Number of deleted streams that may still have objects in the object store";
+                "Number of deleted streams that may still be in the object store or on a volume";
             "oldest_sealed_chunk_age" in Seconds = age(self.oldest_sealed_ms, running_ms),
                 "Age of the oldest sealed chunk that is waiting to be shipped; 0 if there is none; \
                  reported by the leader only. Stable";

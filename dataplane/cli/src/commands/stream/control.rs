@@ -331,10 +331,9 @@ Examples:
   pyramid stream remove orders
 
 Only `pyramid export --until` gets the records back, within the recovery window of an hour by default. They
-leave the object store after one to three such windows. The Writer's volume holds a copy until that
-part of the log is reused. On a Kubernetes cluster, the deletionPolicy of the Stream object decides
-whether the records are deleted. By default, they are retained. To show what a deletion discards, the
-command reads the stream as --service-account.")]
+leave the object store and the Writer's volumes within about three such windows. On a Kubernetes
+cluster, the deletionPolicy of the Stream object decides whether the records are deleted. By default,
+they are retained. To show what a deletion discards, the command reads the stream as --service-account.")]
 pub(super) struct RemoveArgs {
     /// The name of the stream.
     #[arg(value_name = "STREAM")]

@@ -18,8 +18,9 @@
 //! When a replica fails to install the newest snapshot, the leader reads that object itself, and
 //! replaces it if it is missing or damaged. The word of the replica alone forces no snapshot.
 //!
-//! While an erasure waits, every replica has its WAL scrubbed and reports the progress. Until its
-//! old files are gone, it follows each snapshot with the two checkpoints that a purge needs.
+//! While an erasure or a deleted stream waits, every replica has its WAL scrubbed and reports the
+//! progress. Until its old files are gone, it follows each snapshot with the two checkpoints that a
+//! purge needs.
 //!
 //! An idle Writer publishes a snapshot only every few hours, so that its heartbeats do not pile up in
 //! the log and the archive.
@@ -122,6 +123,8 @@ pub struct Checkpointer {
     on_disk: Vec<CheckpointInfo>,
     last: LastCheckpoint,
     write_retry: RetryTimer,
+    /// The index of a scrub that has begun. It continues even if State no longer asks for it.
+    unfinished_scrub: Option<u64>,
     log_limiter: LogLimiter,
     installation: Installation,
     /// The snapshot publisher, or `None` unless this replica is the leader.
@@ -184,6 +187,7 @@ impl Checkpointer {
             on_disk,
             last,
             write_retry,
+            unfinished_scrub: None,
             log_limiter,
             installation,
             publisher,
@@ -217,7 +221,7 @@ impl Checkpointer {
                 }
                 _ = tick.tick() => {
                     self.follow_leadership();
-                    let is_scrubbing = self.parts.scrub();
+                    let is_scrubbing = self.scrub();
                     self.checkpoint_if_due(is_scrubbing).await;
                     if let Some(publisher) = &mut self.publisher {
                         publisher.publish_if_due(&self.parts, self.limits);
@@ -237,6 +241,27 @@ impl Checkpointer {
         {
             tracing::warn!(%error, "final checkpoint failed; the next start will replay more of the log");
         }
+    }
+
+    /// Passes the index that erasures and deletions wait for to the WAL, and announces its progress.
+    /// Returns whether a file may still hold an entry up to that index.
+    fn scrub(&mut self) -> bool {
+        let CheckpointerParts {
+            view,
+            wal,
+            consensus,
+            ..
+        } = &self.parts;
+        let wanted = view.read(|state, _| state.scrub_index());
+        let target = wanted.max(self.unfinished_scrub);
+        wal.scrub(target);
+        let Some(target) = target else {
+            return false;
+        };
+        let oldest = wal.oldest_stored_index();
+        consensus.update_report(|report| report.oldest_stored_index = oldest);
+        self.unfinished_scrub = (oldest <= target).then_some(target);
+        self.unfinished_scrub.is_some()
     }
 
     fn newest_index(&self) -> Option<u64> {
@@ -446,20 +471,6 @@ impl Checkpointer {
 }
 
 impl CheckpointerParts {
-    /// Passes the index that erasures wait for to the WAL, and announces its progress. Returns whether
-    /// a file may still hold an entry up to that index.
-    fn scrub(&self) -> bool {
-        let target = self.view.read(|state, _| state.scrub_index());
-        self.wal.scrub(target);
-        let Some(target) = target else {
-            return false;
-        };
-        let oldest = self.wal.oldest_stored_index();
-        self.consensus
-            .update_report(|report| report.oldest_stored_index = oldest);
-        oldest <= target
-    }
-
     /// Returns whether to publish a snapshot without waiting for the log to grow, because a
     /// throttled log grows slowly, and a full one not at all.
     fn needs_space(&self) -> bool {

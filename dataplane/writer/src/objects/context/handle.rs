@@ -228,9 +228,6 @@ impl ShipperHandle {
                 || barrier < recorded.key_object_replaced_index
                 // Even after the barrier has passed, a returning member needs a snapshot to purge.
                 || state.scrub_index().is_some()
-                || state
-                    .all_deleting()
-                    .any(|(_, it)| it.had_records() && barrier < it.index)
             {
                 window::erasure_interval(&self.defaults)
             } else if has_garbage {

@@ -373,6 +373,9 @@ async fn deletion_in_another_history_hides_no_erasure() {
     recover(&west, TAKE_OVER).await.unwrap();
     erase_keys(&writer, &["ann"]).await;
     writer.delete_stream("a").await;
+    // A snapshot needs an entry after the checkpoints with which the deletion scrubs the log.
+    sleep(Duration::from_secs(5)).await;
+    writer.put_stream("b").await;
     snapshot(&writer, &east.store).await;
     east.kill(writer).await;
     for (key, bytes) in east.store.objects() {

@@ -1,4 +1,4 @@
-//! Tests that an erasure removes its records from the files of every replica.
+//! Tests that an erasure and a deletion remove their records from the files of every replica.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::objects::{MIB, SHORT_AGES, SMALL_LOG};
 use super::{ALL_REPLICAS, Cluster};
 use crate::harness::wait_until;
+use crate::ops::scrape;
 
 const TASKS: &[Task] = &[
     StoreMonitor,
@@ -109,4 +110,51 @@ async fn replica_scrubs_its_old_log_after_installing_a_snapshot() {
     cluster.start(2).await;
     wait_for_completion(&cluster).await;
     assert_eq!(marked(&cluster), [false; 3]);
+}
+
+async fn is_deleting(cluster: &Cluster) -> bool {
+    scrape(&cluster[0]).await["streams_deleting"] > 0.0
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_replicas_remove_a_deleted_stream_within_the_bound() {
+    for has_pending_erasure in [false, true] {
+        let mut cluster = with_marker(&SHORT_AGES[2..]).await;
+        if has_pending_erasure {
+            erase_marker(&mut cluster).await;
+        }
+        cluster[0].delete_stream("a").await;
+        let started = Instant::now();
+        assert!(is_deleting(&cluster).await);
+        wait_until("the deletion", async || !is_deleting(&cluster).await).await;
+        // This is the bound for the volumes in `docs/reference/limits.md`.
+        let bound = Duration::from_secs(31 + 10);
+        assert!(started.elapsed() <= bound, "{:?}", started.elapsed());
+        assert_eq!(marked(&cluster), [false; 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_waits_for_the_files_of_an_absent_replica() {
+    let mut cluster = with_marker(&SHORT_AGES).await;
+    cluster.power_off(2).await;
+    cluster[0].delete_stream("a").await;
+    sleep(Duration::from_secs(100)).await;
+    assert!(is_deleting(&cluster).await);
+    cluster.start(2).await;
+    wait_until("the deletion", async || !is_deleting(&cluster).await).await;
+    assert_eq!(marked(&cluster), [false; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_key_of_a_deleted_stream_does_not_wait_for_an_absent_replica() {
+    let mut cluster = with_marker(&SHORT_AGES).await;
+    cluster.power_off(2).await;
+    cluster[0].delete_stream("a").await;
+    cluster.add_kek(&[0, 1]);
+    wait_until("the rotation", async || {
+        cluster[0].get_info().await.keks[0].unused
+    })
+    .await;
+    assert!(!is_deleting(&cluster).await);
 }

@@ -2,7 +2,8 @@
 //!
 //! Deleting a stream removes its chunks from State, so no new reader gets their locations. The
 //! deleter then waits at least twice the URL lifetime, so that earlier readers and uploads have
-//! finished. Finally it deletes the objects and commits that fact to the log.
+//! finished. Finally it deletes the objects. It commits that fact once the files of all members have
+//! lost the records too, because a member starts its scrub only while State lists the stream.
 //!
 //! It deletes everything under the stream's prefixes, not only what State knew, because an
 //! abandoned upload may have left an unreferenced object. Stream ids are never reused, so nothing
@@ -45,6 +46,9 @@ use crate::objects::store::retry::{ListPaginator, LogLimiter, retry_delay};
 /// The backoff between attempts to delete a stream's objects.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
 
+/// How often a deletion checks whether the members have scrubbed their logs.
+const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The number of streams deleted concurrently, and of concurrent requests for each.
 const CONCURRENT_STREAMS: usize = 4;
 const CONCURRENT_REQUESTS: usize = 8;
@@ -86,7 +90,8 @@ impl ObjectDeleter {
         }
     }
 
-    /// Deletes all objects of a deleted stream.
+    /// Deletes all objects of a deleted stream. If a member still stores its records, this waits for
+    /// the member, and the next call ends the deletion.
     pub(crate) async fn delete(&self, stream_id: StreamId) {
         let mut backoff = BACKOFF;
         while let Err(error) = self.attempt(stream_id).await {
@@ -100,6 +105,20 @@ impl ObjectDeleter {
             }
             sleep(wait).await;
         }
+        while self.waits_for_a_member(stream_id) {
+            sleep(SCRUB_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether a deletion waits for a member whose files may hold its records. One that keeps
+    /// an old KEK in use does not, because that KEK may have leaked.
+    fn waits_for_a_member(&self, stream_id: StreamId) -> bool {
+        let index = self.handle.view.read(|state, _| {
+            let deleting = state.deleting(stream_id)?;
+            (deleting.had_records() && !state.keeps_older_kek(deleting)).then_some(deleting.index)
+        });
+        let consensus = &self.handle.parts.consensus;
+        index.is_some_and(|it| !consensus.members_storing(it).is_empty())
     }
 
     async fn attempt(&self, stream_id: StreamId) -> Result<(), Error> {
@@ -138,6 +157,9 @@ impl ObjectDeleter {
                 return Err(Error::Reappeared(PASSES_MAX));
             }
             passes += 1;
+        }
+        if self.waits_for_a_member(stream_id) {
+            return Ok(());
         }
         self.commit(Command::StreamObjectsDeleted(
             stored::StreamObjectsDeleted {
