@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 import postgresql
-from comparison import COMMITTED, DELIVERED, RATE, SYNCS
+from comparison import COMMITTED, DELIVERED, RATE, SERVER_CPU, SYNCS
 from databases import FIRST_RECORD
 from many_pods import GOALS as POD_GOALS
 from replay import CLI, DECODED, PUSHER, REBUILD_TIME
@@ -39,7 +39,11 @@ RELATIVE_GOALS = [
     *((row, name, column, 1, ("debezium-synced",)) for column in ("outbox-grpc", "outbox-http")
       for row, name in (("databases-200", COMMITTED["p50"]), ("databases-1000", COMMITTED["p50"]), ("databases-highest", RATE))),
     *(("databases-backlog", RATE, column, 2, ("debezium-synced",)) for column in ("outbox-grpc", "outbox-http")),
+    ("highest", RATE, "grpc", 2, SYNCED_PEERS),
+    ("highest", RATE, "http", 1, SYNCED_PEERS),
     ("batches", RATE, "grpc", 1, ("kafka-synced",)),
+    ("batches", RATE, "http", 1.5, SYNCED_PEERS),
+    ("batches", SERVER_CPU, "grpc", 1, ("kafka-synced",)),
     ("producers", RATE, "http", 1.2, SYNCED_PEERS),
     ("producers", RATE, "grpc", 2, ("nats-synced",)),
     *(("fixed-3000", name, "http", 1, SYNCED_PEERS) for name in DELIVERED.values()),

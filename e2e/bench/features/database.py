@@ -13,7 +13,7 @@ from .dev import Dev
 from .handlers import HttpHandler, SqlHandler
 from .harness import Trial, case, small_case
 from .protocol import from_read
-from .shapes import HOT_KEY, LARGE, MANY_STREAMS, ORDERS, RANDOM, STREAM, TINY, Record
+from .shapes import ALL_SHAPES, HOT_KEY, MANY_STREAMS, ORDERS, STREAM, VALUE_SHAPES, Record
 
 Connection = psycopg.Connection[Any]
 
@@ -26,6 +26,7 @@ PUBLISH_STAGED = "SELECT count(pyramid_publish(stream, key => nullif(key, ''), v
 PUBLISH_INVOICES = """SELECT count(pyramid_publish('invoices', key => it->>'key', value => it->>'value'))
                       FROM json_array_elements(%s::json->'records') AS it"""
 CAPTURE = f"SELECT pyramid_capture('payment', '{STREAM}', columns => '{{amount,note}}')"
+REPLAY_ONE = "SELECT pyramid_replay(%s::text || ':' || %s::text)"
 LAST_ORDER: Record = (b"customer-last", b"{}")
 
 
@@ -56,7 +57,7 @@ def stage(trial: Trial, database: Connection) -> None:
                 copy.write_row((stream, *record))
 
 
-@case("append", "sql", [ORDERS, TINY, LARGE, RANDOM, HOT_KEY, MANY_STREAMS], ROWS)
+@case("append", "sql", ALL_SHAPES, ROWS)
 def publish(trial: Trial) -> None:
     dev, database = start_outbox(trial)
     stage(trial, database)
@@ -87,15 +88,16 @@ def publish_after_quiet(trial: Trial) -> None:
     dev.check({STREAM: [LAST_ORDER]})
 
 
-@small_case("wait-outbox", "cli")
+@case("wait-outbox", "cli", share=ROWS)
 def wait_for_outbox(trial: Trial) -> None:
     url, handler = trial.create_database(), HttpHandler()
     dev, database = subscribe(trial, handler, *outbox_flags(url, STREAM)), trial.connect(url)
     wait_until_sending(dev)
+    stage(trial, database)
+    database.execute(PUBLISH_STAGED)
     with trial.timed():
-        database.execute(PUBLISH_ONE, [STREAM, *LAST_ORDER])
         dev.cli("sub", "wait", SUBSCRIPTION)
-    handler.check({STREAM: [LAST_ORDER]})
+    handler.check(trial.streams)
 
 
 def start_with_table(trial: Trial, rows: int) -> tuple[Dev, Connection]:
@@ -157,6 +159,19 @@ def capture_updates(trial: Trial) -> None:
     check_copy(dev, database)
 
 
+@case("capture", "sql-delete", share=ROWS)
+def capture_deletes(trial: Trial) -> None:
+    dev, database = start_with_table(trial, 0)
+    capture(dev, database, 0)
+    wait_until_live(database)
+    insert_payments(database, trial.count)
+    dev.wait_for_records(STREAM, trial.count)
+    with trial.timed():
+        database.execute("DELETE FROM payment")
+        dev.wait_for_records(STREAM, 2 * trial.count)
+    check_copy(dev, database)
+
+
 @case("repair", "cli", share=ROWS)
 def repair(trial: Trial) -> None:
     """A tenth of the rows have changed while the triggers were off."""
@@ -188,7 +203,7 @@ def replay_with_next_record(trial: Trial, dev: Dev, database: Connection, handle
     handler.wait_for(trial.count + 1)
 
 
-@case("replay", "sql")
+@case("replay", "sql", VALUE_SHAPES)
 def replay(trial: Trial) -> None:
     dev, database, handler = start_handler(trial)
     with trial.timed():
@@ -197,13 +212,27 @@ def replay(trial: Trial) -> None:
 
 
 @small_case("replay-after-quiet", "sql")
+@case("replay-one-of-200-streams", "sql", [MANY_STREAMS], share=0)
 def replay_after_quiet(trial: Trial) -> None:
+    """No record and no command tells the pusher of the replay."""
     _, database, handler = start_handler(trial)
+    stream, records = next(iter(trial.streams.items()))
     time.sleep(QUIET_SECONDS)
     with trial.timed():
-        database.execute("SELECT pyramid_replay(%s)", [SUBSCRIPTION])
-        handler.wait_for(trial.count)
-    handler.check(trial.streams)
+        database.execute(REPLAY_ONE, [SUBSCRIPTION, stream])
+        handler.wait_for(len(records))
+    handler.check({stream: records})
+
+
+@case("wait-after-replay", "cli", [ORDERS, MANY_STREAMS])
+def wait_after_replay(trial: Trial) -> None:
+    """Only the first stream is replayed."""
+    dev, database, handler = start_handler(trial)
+    stream, records = next(iter(trial.streams.items()))
+    with trial.timed():
+        database.execute(REPLAY_ONE, [SUBSCRIPTION, stream])
+        dev.cli("sub", "wait", SUBSCRIPTION)
+    handler.check({stream: records})
 
 
 @case("review", "cli", share=0.1)

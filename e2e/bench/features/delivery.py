@@ -146,3 +146,15 @@ def wait_applied(trial: Trial) -> None:
         for stream, end in ends.items():
             dev.http.call(f"{stream}/applied?position={end}")
     handler.check(trial.streams)
+
+
+@case("wait-backlog", "grpc", [ORDERS, MANY_STREAMS])
+def wait_applied_over_grpc(trial: Trial) -> None:
+    handler = GrpcHandler()
+    dev = hold_backlog(trial, handler)
+    infos = [dev.grpc.info(it) for it in trial.streams]
+    with trial.timed():
+        handler.release()
+        for info in infos:
+            dev.grpc.wait_applied(info)
+    handler.check(trial.streams)

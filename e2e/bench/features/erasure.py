@@ -1,11 +1,11 @@
 """Erasures: until the records are unreadable, and until their chunks are rewritten."""
 
-from .checks import until
+from .checks import expect, until
 from .database import PUBLISH_STAGED, ROWS, stage, start_outbox
 from .delivery import SUBSCRIPTION, subscribe
 from .dev import QUICK_ARCHIVE, Dev
 from .handlers import HttpHandler
-from .harness import Trial, case, small_case
+from .harness import Trial, case
 from .reads import start
 from .shapes import HOT_KEY, MILLION_KEYS, ORDERS, STREAM
 
@@ -54,9 +54,11 @@ def with_outbox(trial: Trial) -> None:
     database.execute(PUBLISH_STAGED)
     dev.wait_for_records(STREAM, trial.count)
     erase_first_key(trial, dev)
+    left = database.execute("SELECT count(*) FROM pyramid_outbox WHERE key = %s", [trial.records[0][0]]).fetchone()
+    expect(left, (0,), "the number of the key's rows in the outbox")
 
 
-@small_case("erase-with-parking", "cli")
+@case("erase-with-parking", "cli")
 def with_parking(trial: Trial) -> None:
     dev = subscribe(trial, HttpHandler(rejects=lambda offset: offset == 0), "--park-to=parked")
     dev.append_all(trial.streams)

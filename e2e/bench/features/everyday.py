@@ -10,7 +10,7 @@ from .checks import expect, until
 from .delivery import AT_LEAST_ONCE, SUBSCRIPTION, subscribe
 from .dev import Dev
 from .handlers import BatchWebhook, HttpHandler
-from .harness import Trial, small_case
+from .harness import Trial, case, small_case
 from .shapes import STREAM
 
 
@@ -110,7 +110,7 @@ def stream_info_in_console(trial: Trial) -> None:
     expect(page["info"]["next_offset"], trial.count, "the end")
 
 
-@small_case("stream-seal", "cli")
+@case("stream-seal", "cli")
 def stream_seal(trial: Trial) -> None:
     dev = start(trial)
     with trial.timed():
@@ -118,15 +118,15 @@ def stream_seal(trial: Trial) -> None:
     expect(dev.grpc.info(STREAM).shipped_offset, trial.count, "the shipped offset")
 
 
-@small_case("stream-trim", "cli")
+@case("stream-trim", "cli")
 def stream_trim(trial: Trial) -> None:
     dev = start(trial)
     with trial.timed():
-        dev.cli("stream", "trim", STREAM, 5, "--yes")
-    expect(dev.grpc.info(STREAM).first_offset, 5, "the first offset")
+        dev.cli("stream", "trim", STREAM, trial.count // 2, "--yes")
+    expect(dev.grpc.info(STREAM).first_offset, trial.count // 2, "the first offset")
 
 
-@small_case("stream-remove", "cli")
+@case("stream-remove", "cli")
 def stream_remove(trial: Trial) -> None:
     dev = start(trial)
     with trial.timed():
@@ -134,7 +134,7 @@ def stream_remove(trial: Trial) -> None:
     expect(dev.cli_json("stream", "list"), [], "the streams")
 
 
-@small_case("drain", "cli")
+@case("drain", "cli")
 def drain(trial: Trial) -> None:
     dev = start(trial)
     with trial.timed():

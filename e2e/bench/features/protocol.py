@@ -12,7 +12,7 @@ from .shapes import BATCH_RECORDS_MAX, Record, Streams, batches
 
 # gRPC compiles the files that it finds in the module path.
 sys.path.append(str(ROOT / "dataplane/protocol/proto"))
-types, writer, push = (grpc.protos(f"pyramid/v1/{name}.proto") for name in ("types", "writer", "push"))
+types, writer, push, local = (grpc.protos(f"pyramid/v1/{name}.proto") for name in ("types", "writer", "push", "local"))
 
 OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
 TIMEOUT_SECONDS = 300
@@ -57,6 +57,17 @@ class GrpcClient:
         request = writer.ReadRequest(stream=stream, offset=0).SerializeToString()
         return list(self.channel.unary_stream("/pyramid.v1.Local/Read")(request, timeout=TIMEOUT_SECONDS))
 
+    def follow(self, stream: str, count: int) -> Iterable[bytes]:
+        """Starts a read that waits for this number of records."""
+        request = writer.ReadRequest(stream=stream, offset=0, follow=True, max_records=count).SerializeToString()
+        return self.channel.unary_stream("/pyramid.v1.Local/Read")(request, timeout=TIMEOUT_SECONDS)
+
     def info(self, stream: str) -> Any:
         request = writer.GetStreamRequest(stream=stream).SerializeToString()
         return types.StreamInfo.FromString(self.channel.unary_unary("/pyramid.v1.Local/GetStream")(request, timeout=TIMEOUT_SECONDS))
+
+    def wait_applied(self, info: Any) -> None:
+        """Waits for the end that `info` shows."""
+        end = types.Position(stream_id=info.stream_id, epoch=info.epoch, offset=info.next_offset)
+        request = local.WaitAppliedRequest(stream=info.name, position=end).SerializeToString()
+        self.channel.unary_unary("/pyramid.v1.Local/WaitApplied")(request, timeout=TIMEOUT_SECONDS)

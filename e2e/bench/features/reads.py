@@ -1,11 +1,11 @@
-"""Reads and searches of a stream whose records are in chunks."""
+"""Reads and searches of a stream whose records are in chunks, and a read that follows new records."""
 
 from typing import Any
 
 from .checks import expect
 from .dev import QUICK_ARCHIVE, Dev
 from .harness import Trial, case
-from .protocol import from_read
+from .protocol import append_requests, from_read
 from .shapes import MILLION_KEYS, ORDERS, STREAM, VALUE_SHAPES, Record, from_json, from_json_lines, parse_lines, value_lines
 
 SEARCHED_SHAPES = (ORDERS, MILLION_KEYS)
@@ -150,3 +150,15 @@ def console_tail(trial: Trial) -> None:
     with trial.timed():
         page = dev.console.json(f"records?stream={STREAM}&last=10")
     expect(from_json(page["records"]), trial.records[-10:], "the records")
+
+
+@case("follow", "grpc", VALUE_SHAPES)
+def follow(trial: Trial) -> None:
+    """The time includes the appends."""
+    dev, requests = trial.start_dev(), append_requests(trial.streams)
+    dev.create_streams(STREAM)
+    following = dev.grpc.follow(STREAM, trial.count)
+    with trial.timed():
+        list(dev.grpc.append(requests))
+        responses = list(following)
+    expect(from_read(responses), trial.records, "the records")
